@@ -15,12 +15,12 @@ from scripts.print_configuration import page
 ROOT = Path(__file__).resolve().parents[1]
 
 
-def load(tmp_path: Path, text: str = "", *overrides: str) -> Config:
+def load(tmp_path, text="", *overrides):
     (tmp_path / "c.toml").write_text(text, encoding="utf-8")
     return load_config(tmp_path / "c.toml", list(overrides))
 
 
-def error(tmp_path: Path, text: str = "", *overrides: str) -> str:
+def error(tmp_path, text="", *overrides):
     with pytest.raises(ValueError) as caught:  # noqa: PT011 - the caller looks at the words
         load(tmp_path, text, *overrides)
     return str(caught.value)
@@ -60,7 +60,7 @@ def error(tmp_path: Path, text: str = "", *overrides: str) -> str:
         ("[train]\nn_steps = 0\nseed = -1\n[model]\nbias = 3", ["(and 2 more)"]),
     ],
 )
-def test_errors_name_file_key_and_value(tmp_path: Path, text: str, parts: list[str]) -> None:
+def test_errors_name_file_key_and_value(tmp_path, text, parts):
     message = error(tmp_path, text)
     assert message.startswith(f"{tmp_path / 'c.toml'}: ")
     assert "\n" not in message
@@ -68,7 +68,7 @@ def test_errors_name_file_key_and_value(tmp_path: Path, text: str, parts: list[s
     assert ("more)" in message) == ("more)" in parts[0])  # an error that only follows from another does not count
 
 
-def test_unreadable_files_are_refused(tmp_path: Path) -> None:
+def test_unreadable_files_are_refused(tmp_path):
     with pytest.raises(ValueError, match=r"absent\.toml: no such configuration file$"):
         load_config(tmp_path / "absent.toml")
     with pytest.raises(ValueError, match=f"^{tmp_path}: cannot be read: .*Is a directory"):
@@ -93,7 +93,7 @@ def test_unreadable_files_are_refused(tmp_path: Path) -> None:
         ("log_dir=x log_dir.y=5", ['override "log_dir.y=5": log_dir is a value, not a table']),
     ],
 )
-def test_invalid_overrides_are_refused_in_one_line(tmp_path: Path, override: str, parts: list[str]) -> None:
+def test_invalid_overrides_are_refused_in_one_line(tmp_path, override, parts):
     message = error(tmp_path, "", *override.split(" "))
     assert "\n" not in message
     assert [part for part in parts if part not in message] == [], message
@@ -119,19 +119,19 @@ def test_invalid_overrides_are_refused_in_one_line(tmp_path: Path, override: str
         ("log_dir=/some where/a=b", "log_dir", "/some where/a=b"),
     ],
 )
-def test_overrides_take_toml_values_and_bare_words(tmp_path: Path, override: str, key: str, value: object) -> None:
+def test_overrides_take_toml_values_and_bare_words(tmp_path, override, key, value):
     cfg = load(tmp_path, "", override)
     assert attrgetter(key)(cfg) == value
     assert load(tmp_path, cfg.to_toml()) == cfg
 
 
-def test_the_last_override_wins(tmp_path: Path) -> None:
+def test_the_last_override_wins(tmp_path):
     text = "[train]\nseed = 1\nn_steps = 7000"
     cfg = load(tmp_path, text, "train.seed=2", "log.eval_steps=9", "train.seed=3")
     assert (cfg.train.seed, cfg.train.n_steps, cfg.log.eval_steps) == (3, 7000, 9)
 
 
-def test_overrides_are_checked_together_with_the_file(tmp_path: Path) -> None:
+def test_overrides_are_checked_together_with_the_file(tmp_path):
     assert "warmup_steps = 2000" in error(tmp_path, "[train]\nn_steps = 3000", "train.n_steps=1000")
     assert load(tmp_path, "[train]\nn_steps = 1000", "train.n_steps=3000").train.n_steps == 3000
 
@@ -139,12 +139,12 @@ def test_overrides_are_checked_together_with_the_file(tmp_path: Path) -> None:
 # --- Defaults ---
 
 
-def test_configuration_md_is_what_the_script_prints() -> None:
+def test_configuration_md_is_what_the_script_prints():
     is_current = (ROOT / "docs/configuration.md").read_text() == page()
     assert is_current, "run `python scripts/print_configuration.py >docs/configuration.md`"
 
 
-def test_data_dir_and_betas_follow_other_keys_unless_given(tmp_path: Path) -> None:
+def test_data_dir_and_betas_follow_other_keys_unless_given(tmp_path):
     others, given = ("dataset=other", "train.optim.name=adamw"), ("data_dir=/x", "train.optim.betas=[0.5, 0.6]")
     for text in ("", load(tmp_path).to_toml()):  # a run's config.toml holds both keys
         for overrides, expected in ((others, ("./data/other", (0.9, 0.95))), (others + given, ("/x", (0.5, 0.6)))):
@@ -156,7 +156,7 @@ def test_data_dir_and_betas_follow_other_keys_unless_given(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("key", ["log_dir", "data_dir", "checkpoint", "init_from"])
-def test_only_a_leading_tilde_of_a_path_is_expanded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, key: str) -> None:
+def test_only_a_leading_tilde_of_a_path_is_expanded(tmp_path, monkeypatch, key):
     monkeypatch.setenv("HOME", "/home/me")
     assert attrgetter(key)(load(tmp_path, f'{key} = "~/x"')) == "/home/me/x"
     assert attrgetter(key)(load(tmp_path, "", f"{key}=~")) == "/home/me"
@@ -171,20 +171,20 @@ def test_only_a_leading_tilde_of_a_path_is_expanded(tmp_path: Path, monkeypatch:
 # --- The loaded configuration ---
 
 
-def test_to_toml_holds_every_key_that_is_not_none(tmp_path: Path) -> None:
+def test_to_toml_holds_every_key_that_is_not_none(tmp_path):
     cfg = load(tmp_path)
     written = dict(_flatten(tomli.loads(cfg.to_toml())))
     assert written.keys() == {key for key, value in cfg.by_key().items() if value is not None}
 
 
-def test_none_unsets_a_key_and_a_mark_is_no_letter(tmp_path: Path) -> None:
+def test_none_unsets_a_key_and_a_mark_is_no_letter(tmp_path):
     text = "\ufeff[log]\nrun_name = 'a'\n[train]\nmicro_batch_size = 2"
     assert load(tmp_path, text).log.run_name == "a"
     cfg = load(tmp_path, text, "log.run_name=None", "train.micro_batch_size=None", "train.topology=None")
     assert (cfg.log.run_name, cfg.train.micro_batch_size, cfg.train.topology) == (None, None, None)
 
 
-def test_a_configuration_is_immutable(tmp_path: Path) -> None:
+def test_a_configuration_is_immutable(tmp_path):
     with pytest.raises(ValidationError, match="frozen"):
         load(tmp_path).train.seed = 1
 
@@ -193,7 +193,7 @@ def test_a_configuration_is_immutable(tmp_path: Path) -> None:
     ("n_rows", "most", "rows"),
     [(480, 41, 40), (160, 27, 20), (30, 30, 30), (8, 3, 2), (7, 3, 3), (67, 27, 23), (5, 9, 5)],
 )
-def test_passes_are_equal_where_that_takes_few_more(n_rows: int, most: int, rows: int) -> None:
+def test_passes_are_equal_where_that_takes_few_more(n_rows, most, rows):
     cfg = TrainConfig(global_batch_size=4 * n_rows, micro_batch_size=most)
     assert (cfg.rows_per_pass(n_rows), cfg.n_micro_batches(4)) == (rows, -(-n_rows // rows))
     with pytest.raises(ValueError, match=rf"size = {4 * n_rows} is not divisible by 999 workers; 999 would be$"):
@@ -201,17 +201,17 @@ def test_passes_are_equal_where_that_takes_few_more(n_rows: int, most: int, rows
 
 
 @pytest.mark.parametrize("path", sorted((ROOT / "config").glob("*.toml")), ids=lambda path: path.name)
-def test_shipped_configurations_load_with_and_without_their_options(tmp_path: Path, path: Path) -> None:
+def test_shipped_configurations_load_with_and_without_their_options(tmp_path, path):
     load_config(path)
     load(tmp_path, re.sub(r"(?m)^# (?=\w+ = )", "", path.read_text()))
 
 
-def test_table_of_backends_has_them_all() -> None:
+def test_table_of_backends_has_them_all():
     assert BACKENDS.keys() == set(get_args(Backend)), "write each name of Backend in config.py into BACKENDS"
     assert {name for facts in BACKENDS.values() for name in facts.keys} <= TrainConfig.model_fields.keys()
 
 
-def test_the_code_reads_every_key() -> None:
+def test_the_code_reads_every_key():
     """It reads train.seed as train.seed, cfg.seed or self.seed."""
     files = [
         *ROOT.glob("*.py"),
@@ -225,7 +225,7 @@ def test_the_code_reads_every_key() -> None:
     assert unread == {"dataset"}, "remove a key that changes nothing"  # this one names the default of data_dir
 
 
-def test_vocabulary_follows_the_data_set(tmp_path: Path) -> None:
+def test_vocabulary_follows_the_data_set(tmp_path):
     quickstart = ROOT / "config/quickstart.toml"
     (tmp_path / "config.toml").write_text(load_config(quickstart).to_toml())  # as in the directory of a run
     for config in (quickstart, tmp_path / "config.toml"):

@@ -1,8 +1,6 @@
 """init_from: training starts with the weights of another model."""
 
 import shutil
-from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
@@ -11,19 +9,17 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from config import ModelConfig
 from model import GPT, from_hugging_face
 from tests.checkpoints import run_in, saved_states
-from tests.launcher import CONTEXT_LENGTH, ROOT, STILL, VOCAB_SIZE, Launcher
+from tests.launcher import CONTEXT_LENGTH, ROOT, STILL, VOCAB_SIZE
 from tests.test_resume import at_call, is_rank
 from tests.test_train import assert_refused
 
 
 @pytest.mark.dist
 @pytest.mark.parametrize(("backend", "lacking"), [("decentdp", 9), ("pytorchddp", 9), ("pytorchddp", 1)])
-def test_all_workers_start_with_the_weights_of_transformers(
-    launcher: Launcher, tmp_path: Path, backend: str, lacking: int
-) -> None:
+def test_all_workers_start_with_the_weights_of_transformers(launcher, tmp_path, backend, lacking):
     """They travel only if a worker lacks them, and not for the first evaluation. Their sizes need no setting."""
     torch.manual_seed(0)
-    sizes: dict[str, Any] = {"vocab_size": VOCAB_SIZE, "n_positions": CONTEXT_LENGTH, "bos_token_id": 0}
+    sizes = {"vocab_size": VOCAB_SIZE, "n_positions": CONTEXT_LENGTH, "bos_token_id": 0}
     reference = GPT2LMHeadModel(GPT2Config(**sizes, eos_token_id=0, n_embd=256, n_layer=1, n_head=2))
     reference.save_pretrained(tmp_path / "hf")
     options = (f"train.backend={backend}", f"init_from={tmp_path}/hf", "model.n_embd=None", *STILL)
@@ -39,9 +35,7 @@ def test_all_workers_start_with_the_weights_of_transformers(
         assert all(torch.equal(model[name], p) for name, p in from_hugging_face(reference.state_dict()).items())
 
 
-def test_losses_before_fine_tuning_count_and_the_same_command_resumes(
-    launcher: Launcher, tmp_path: Path, tmp_path_factory: pytest.TempPathFactory
-) -> None:
+def test_losses_before_fine_tuning_count_and_the_same_command_resumes(launcher, tmp_path, tmp_path_factory):
     """A model that training makes worse is not called the best one. Two seeds are validated on the same text."""
     shutil.copytree(launcher.compare_with().dir, base := tmp_path_factory.mktemp("base") / "run")
     worse = (
@@ -67,7 +61,7 @@ def test_losses_before_fine_tuning_count_and_the_same_command_resumes(
     assert "has checkpoints of its own, from which it resumes, and not from init_from = /absent" in other.errors[0]
 
 
-def test_last_model_has_the_same_loss_in_every_evaluation(launcher: Launcher) -> None:
+def test_last_model_has_the_same_loss_in_every_evaluation(launcher):
     """Whatever the seed and the batch are."""
     sample = ("train.seed=1", "log.eval_steps=2"), ("train.seed=2", "train.global_batch_size=4", "log.eval_steps=4")
     base = launcher.compare_with()
@@ -78,7 +72,7 @@ def test_last_model_has_the_same_loss_in_every_evaluation(launcher: Launcher) ->
 
 
 @pytest.mark.dist
-def test_init_from_of_another_size_ends_all_ranks(launcher: Launcher, tmp_path: Path) -> None:
+def test_init_from_of_another_size_ends_all_ranks(launcher, tmp_path):
     cfg = ModelConfig(n_layers=1, n_heads=4, n_embd=16, vocab_size=VOCAB_SIZE, bias=True)
     saved = {"model": GPT(cfg, 8).state_dict(), "model_config": cfg.model_dump(), "context_length": 8}
     torch.save(saved, tmp_path / "best_model.pth")

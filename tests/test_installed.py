@@ -21,7 +21,7 @@ README = (ROOT / "README.md").read_text(encoding="utf-8")
 
 
 @pytest.fixture(scope="module")
-def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def installed(tmp_path_factory):
     """A fresh environment with the wheel alone. It sees the packages of this one by a path file."""
     folder = tmp_path_factory.mktemp("installed")
     copy_checkout(folder / "source")
@@ -39,7 +39,7 @@ def installed(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder / "env/bin"
 
 
-def run(*command: str | Path, cwd: Path) -> str:
+def run(*command, cwd):
     """Return what a command prints in an otherwise empty folder, where nothing leads to the checkout."""
     env = {name: value for name, value in os.environ.items() if name not in ("PYTHONPATH", "VIRTUAL_ENV")}
     env |= {"OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
@@ -48,7 +48,7 @@ def run(*command: str | Path, cwd: Path) -> str:
     return done.stdout + done.stderr
 
 
-def test_own_training_loop_learns_with_an_installed_copy(installed: Path, tmp_path: Path) -> None:
+def test_own_training_loop_learns_with_an_installed_copy(installed, tmp_path):
     [code] = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
     (tmp_path / "own.py").write_text(f"from decent.optim import AccumAdamW\n{code}\nprint(AccumAdamW, DecentDP)")
     torchrun = ["-m", "torch.distributed.run", "--standalone", "--local_addr=127.0.0.1", "--nproc_per_node=2"]
@@ -60,7 +60,7 @@ def test_own_training_loop_learns_with_an_installed_copy(installed: Path, tmp_pa
 
 
 @pytest.mark.timeout(300)
-def test_one_command_trains_in_an_empty_folder(installed: Path, tmp_path: Path) -> None:
+def test_one_command_trains_in_an_empty_folder(installed, tmp_path):
     """Its proposals run in that folder, also where no environment is active."""
     (folder := tmp_path / "my runs").mkdir()
     small = "train.n_steps=3 train.lr_schedule.warmup_steps=1 model.n_layers=1 model.n_embd=8".split()
@@ -74,14 +74,14 @@ def test_one_command_trains_in_an_empty_folder(installed: Path, tmp_path: Path) 
     assert len(EVALUATION.findall(run("bash", "-ec", "\n".join(proposed), cwd=folder))) == 1
 
 
-def test_command_names_what_there_is(installed: Path, tmp_path: Path) -> None:
+def test_command_names_what_there_is(installed, tmp_path):
     assert "sotu, topology, train" in run(installed / "decent", "--help", cwd=tmp_path)
     done = subprocess.run([installed / "decent", "trian"], capture_output=True, text=True)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1)
     assert "decent: trian is not one of" in done.stderr
 
 
-def write_wheel(folder: Path, version: str) -> None:
+def write_wheel(folder, version):
     """Write an empty package, which pip finds without an index."""
     about = f"demo-{version}.dist-info"
     with ZipFile(folder / f"demo-{version}-py3-none-any.whl", "w") as wheel:
@@ -91,7 +91,7 @@ def write_wheel(folder: Path, version: str) -> None:
 
 
 @pytest.mark.timeout(300)
-def test_scripts_change_no_package_of_a_users_environment(tmp_path: Path) -> None:
+def test_scripts_change_no_package_of_a_users_environment(tmp_path):
     env = {
         "PATH": os.environ["PATH"],
         "PIP_NO_INDEX": "1",

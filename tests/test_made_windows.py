@@ -1,16 +1,12 @@
 """Windows that no file holds: an example of arithmetic takes the place of the corpus in train.py."""
 
-from pathlib import Path
-from typing import Any
-
 import numpy as np
 import pytest
-from numpy.typing import NDArray
 
-from data.loader import Split, TokenError, WindowDataset
+from data.loader import TokenError, WindowDataset
 from data.vocabulary import OwnEncoding
 from tests.checkpoints import assert_equal, rewind, run_in, saved_states
-from tests.launcher import ROOT, Launcher, timeless
+from tests.launcher import ROOT, timeless
 
 OPTIONS = ("log.run_name=run", "log.checkpoint_interval=5", "train.context_length=2", "model.vocab_size=10")
 
@@ -20,16 +16,16 @@ class Sums(WindowDataset):
 
     encoding = OwnEncoding({str(digit): digit for digit in range(10)})
 
-    def make_windows(self, split: Split, numbers: NDArray[np.int64]) -> NDArray[Any]:
+    def make_windows(self, split, numbers):
         a, b = numbers % 10, numbers // 10 % 10
         return np.stack([a, b, (a + b) % 10], axis=1)
 
 
 @pytest.mark.dist
-def test_windows_of_a_function_are_trained_on_and_resumed(launcher: Launcher, tmp_path: Path) -> None:
+def test_windows_of_a_function_are_trained_on_and_resumed(launcher, tmp_path):
     own = "lambda _, *args, vocab_size: tests.test_made_windows.Sums(*args[:2], vocab_size=vocab_size)"
     first = f"sys.path.insert(0, {str(ROOT)!r}); import tests.test_made_windows; data.loader.TokenDataset = {own}"
-    options: dict[str, Any] = {"n": 2, "code": 0, "first": first}
+    options = {"n": 2, "code": 0, "first": first}
     whole = launcher.run(*OPTIONS, **options)
     losses = [loss for pair in whole.losses for loss in pair]
     assert max(losses[-2:]) < min(losses[:2])  # on windows of both splits
@@ -46,9 +42,9 @@ def test_windows_of_a_function_are_trained_on_and_resumed(launcher: Launcher, tm
         ([[1, 2, 10]], "Broken/val: holds token id 10, but model.vocab_size = 10 ends at 9"),
     ],
 )
-def test_windows_that_cannot_be_trained_on_are_refused(windows: list[list[int]], message: str) -> None:
+def test_windows_that_cannot_be_trained_on_are_refused(windows, message):
     class Broken(WindowDataset):
-        def make_windows(self, split: Split, numbers: NDArray[np.int64]) -> NDArray[Any]:
+        def make_windows(self, split, numbers):
             return np.array(windows)
 
     with pytest.raises(TokenError, match=message):

@@ -1,13 +1,11 @@
 """GPT: its logits, names and initialisation against GPT-2's, the loss and its gradients, and sampling."""
 
 import math
-from typing import Any
 
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from torch import Tensor
 from transformers import GPT2Config, GPT2LMHeadModel, TopPLogitsWarper
 
 from config import ModelConfig
@@ -18,27 +16,27 @@ TINY = ModelConfig(n_layers=3, n_heads=2, n_embd=16, vocab_size=50, bias=True)
 TRANSPOSED = ("c_attn.weight", "c_proj.weight", "c_fc.weight")  # Hugging Face stores (in, out)
 
 
-def tiny(**changes: object) -> GPT:
+def tiny(**changes):
     torch.manual_seed(0)
     return GPT(TINY.model_copy(update=changes), CONTEXT)
 
 
-def tokens(*shape: int, seed: int = 1) -> Tensor:
+def tokens(*shape, seed=1):
     return torch.randint(TINY.vocab_size, shape, generator=torch.Generator().manual_seed(seed))
 
 
-def continued(model: GPT, idx: Tensor, max_new_tokens: int, **options: Any) -> Tensor:
+def continued(model, idx, max_new_tokens, **options):
     return torch.cat([idx, *model.generate(idx, max_new_tokens, **options)], dim=1)
 
 
-def logits_of(model: GPT, idx: Tensor) -> Tensor:
+def logits_of(model, idx):
     logits, loss = model(idx)
     assert loss is None
     return logits
 
 
 @pytest.fixture(scope="module")
-def reference() -> GPT2LMHeadModel:
+def reference():
     torch.manual_seed(0)
     cfg = GPT2Config(
         vocab_size=TINY.vocab_size,
@@ -55,21 +53,21 @@ def reference() -> GPT2LMHeadModel:
     return model
 
 
-def with_weights_of(reference: GPT2LMHeadModel) -> GPT:
+def with_weights_of(reference):
     model = tiny().eval()
     model.load_state_dict(from_hugging_face(reference.state_dict()))
     return model
 
 
 @pytest.mark.parametrize("T", [1, 2, 7, CONTEXT])
-def test_logits_equal_hugging_faces_gpt2(reference: GPT2LMHeadModel, T: int) -> None:
+def test_logits_equal_hugging_faces_gpt2(reference, T):
     idx = tokens(3, T)
     expected = reference(idx).logits
     assert expected.std() > 0.5
     torch.testing.assert_close(logits_of(with_weights_of(reference), idx), expected, rtol=0, atol=1e-5)
 
 
-def test_loss_and_gradients_equal_hugging_faces_gpt2(reference: GPT2LMHeadModel) -> None:
+def test_loss_and_gradients_equal_hugging_faces_gpt2(reference):
     model = with_weights_of(reference)
     idx = tokens(3, CONTEXT)
     logits, loss = model(idx[:, :-1], idx[:, 1:].contiguous())
@@ -86,13 +84,13 @@ def test_loss_and_gradients_equal_hugging_faces_gpt2(reference: GPT2LMHeadModel)
         torch.testing.assert_close(gradients[name], grad, rtol=1e-4, atol=1e-6)  # wte's has input and output
 
 
-def test_parameters_have_gpt2s_names_and_no_second_output_layer(reference: GPT2LMHeadModel) -> None:
+def test_parameters_have_gpt2s_names_and_no_second_output_layer(reference):
     names = [name for name, _ in reference.transformer.named_parameters()]
     assert list(tiny().state_dict()) == names
     assert list(tiny(bias=False).state_dict()) == [name for name in names if not name.endswith("bias")]
 
 
-def test_gpt2_small_has_its_published_size_and_flops() -> None:
+def test_gpt2_small_has_its_published_size_and_flops():
     with torch.device("meta"):
         model = GPT(ModelConfig(vocab_size=50257, bias=True), 1024)
     assert model.num_params(non_embedding=False) == 124_439_808
@@ -101,7 +99,7 @@ def test_gpt2_small_has_its_published_size_and_flops() -> None:
     assert model.flops_per_token() == 6 * (124_439_808 - 1024 * 768) + 12 * 12 * 12 * 64 * 1024
 
 
-def test_initialisation_is_gpt2s() -> None:
+def test_initialisation_is_gpt2s():
     torch.manual_seed(0)
     n_layers = 8
     model = GPT(ModelConfig(n_layers=n_layers, n_heads=2, n_embd=128, vocab_size=500, bias=True), 64)
@@ -117,20 +115,20 @@ def test_initialisation_is_gpt2s() -> None:
             assert abs(p.mean().item()) < 5 * std / math.sqrt(p.numel())
 
 
-def test_dropout_acts_in_training_only() -> None:
+def test_dropout_acts_in_training_only():
     model = tiny(dropout=0.5)
     idx = tokens(2, 4)
     assert not torch.equal(logits_of(model, idx), logits_of(model, idx))
     torch.testing.assert_close(logits_of(model.eval(), idx), logits_of(tiny(), idx))
 
 
-def test_a_sequence_above_the_context_is_an_error() -> None:
+def test_a_sequence_above_the_context_is_an_error():
     with pytest.raises(ValueError, match="13 tokens does not fit context_length = 12"):
         tiny()(tokens(1, CONTEXT + 1))
 
 
 @pytest.mark.parametrize("top_k", [None, 1])
-def test_greedy_sampling_takes_the_most_likely_token(reference: GPT2LMHeadModel, top_k: int | None) -> None:
+def test_greedy_sampling_takes_the_most_likely_token(reference, top_k):
     """Each token is compared with a pass over the text, which goes on from half a context before the last positions."""
     model = with_weights_of(reference)
     model.wpe.weight.data[-3:] = math.nan
@@ -146,7 +144,7 @@ def test_greedy_sampling_takes_the_most_likely_token(reference: GPT2LMHeadModel,
 
 @given(vocab_size=st.integers(1, 60), top_k=st.integers(1, 60), seed=st.integers(0, 2**32))
 @settings(max_examples=20)
-def test_sampling_takes_one_of_the_k_most_likely_ids(vocab_size: int, top_k: int, seed: int) -> None:
+def test_sampling_takes_one_of_the_k_most_likely_ids(vocab_size, top_k, seed):
     model = tiny().eval()
     idx = tokens(4, 3)
     generator = torch.Generator().manual_seed(seed)
@@ -157,11 +155,11 @@ def test_sampling_takes_one_of_the_k_most_likely_ids(vocab_size: int, top_k: int
 
 
 @pytest.mark.parametrize("top_p", [1e-6, 0.3, 0.9, 1.0])
-def test_samples_have_the_frequencies_of_transformers(reference: GPT2LMHeadModel, top_p: float) -> None:
+def test_samples_have_the_frequencies_of_transformers(reference, top_p):
     model, idx = with_weights_of(reference), tokens(1, 3).expand(20_000, 3)
     generator = torch.Generator().manual_seed(0)
     new = continued(model, idx, 1, temperature=2.0, top_p=top_p, generator=generator)[:, -1]
-    logits = TopPLogitsWarper(top_p)(idx[:1], logits_of(model, idx[:1])[:, -1] / 2)  # type: ignore
+    logits = TopPLogitsWarper(top_p)(idx[:1], logits_of(model, idx[:1])[:, -1] / 2)
     probabilities = logits[0].softmax(dim=-1)
     assert (probabilities[new] > 0).all()
     # a frequency of 20,000 samples has a standard deviation of at most 0.0036: four of them
@@ -169,6 +167,6 @@ def test_samples_have_the_frequencies_of_transformers(reference: GPT2LMHeadModel
 
 
 @pytest.mark.parametrize("wrong", [{"temperature": -0.1}, {"top_k": 0}, {"top_p": 0.0}, {"vocab_size": 0}], ids=str)
-def test_a_sampling_argument_out_of_range_is_an_error(wrong: dict[str, Any]) -> None:
+def test_a_sampling_argument_out_of_range_is_an_error(wrong):
     with pytest.raises(ValueError, match=" = ".join(map(str, *wrong.items()))):
         continued(tiny(), tokens(1, 1), 1, **wrong)

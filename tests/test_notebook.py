@@ -11,10 +11,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.launcher import ROOT, TRAIN_PY, Launcher
+from tests.launcher import ROOT, TRAIN_PY
 
 
-def run_cell(code: int, *overrides: str) -> None:
+def run_cell(code, *overrides):
     """Run train.py, which must end with this code."""
     sys.argv = [str(TRAIN_PY), *arguments, *overrides]
     with pytest.raises(SystemExit) as end:
@@ -22,14 +22,14 @@ def run_cell(code: int, *overrides: str) -> None:
     assert end.value.code == code
 
 
-def press_stop() -> None:
+def press_stop():
     """Interrupt the notebook, but not its child, when the run has begun."""
     while not Path("log/a/metrics.jsonl").exists():
         time.sleep(0.1)
     os.kill(os.getpid(), signal.SIGINT)
 
 
-def test_notebook_lives_on_after_each_end_of_a_run(launcher: Launcher) -> None:
+def test_notebook_lives_on_after_each_end_of_a_run(launcher):
     run = launcher.run(train_py=Path(__file__), first=f"sys.path.insert(0, {str(ROOT)!r})", timeout_s=120, code=0)
     assert sum("Resumed from" in line for line in run.log) == 1
     assert run.metrics[-1]["step"] >= 5

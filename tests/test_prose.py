@@ -12,7 +12,7 @@ FIRST_WORDS_TO_AVOID = {"What", "Whether", "Of", "Until", "For", "Where", "Who",
 
 
 @pytest.mark.parametrize("path", [path.relative_to(ROOT).as_posix() for path in sorted(FILES)])
-def test_docstrings_begin_with_a_verb_or_a_noun(path: str) -> None:
+def test_docstrings_begin_with_a_verb_or_a_noun(path):
     wrong = []
     for node in ast.walk(ast.parse((ROOT / path).read_text(encoding="utf-8"))):
         if isinstance(node, ast.Module | ast.ClassDef | ast.FunctionDef | ast.AsyncFunctionDef):

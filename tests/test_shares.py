@@ -2,7 +2,6 @@
 
 import re
 from dataclasses import replace
-from pathlib import Path
 
 import pytest
 from hypothesis import given
@@ -11,7 +10,7 @@ from hypothesis import strategies as st
 from decent.run.shares import divide
 from tests.checkpoints import rewind, run_in
 from tests.decent.run.test_directory import WORLD
-from tests.launcher import Launcher, timeless
+from tests.launcher import timeless
 
 SLOW = """
 import os, time, model
@@ -23,7 +22,7 @@ model.GPT.forward = forward
 
 
 @given(st.lists(st.floats(1e-3, 10), min_size=1, max_size=9), st.integers(0, 100))
-def test_no_sequence_would_end_earlier_elsewhere(seconds: list[float], more: int) -> None:
+def test_no_sequence_would_end_earlier_elsewhere(seconds, more):
     shares = divide(len(seconds) + more, seconds)
     assert sum(shares) == len(seconds) + more
     last_s = max((n * s for n, s in zip(shares, seconds, strict=True) if n > 1), default=0)
@@ -31,7 +30,7 @@ def test_no_sequence_would_end_earlier_elsewhere(seconds: list[float], more: int
 
 
 @given(st.lists(st.integers(1, 50), min_size=1, max_size=9), st.integers(1, 4))
-def test_rows_follow_the_shares_whatever_the_batch(shares: list[int], factor: int) -> None:
+def test_rows_follow_the_shares_whatever_the_batch(shares, factor):
     ranks = [replace(WORLD, rank=rank, world_size=len(shares), shares=tuple(shares)) for rank in range(len(shares))]
     rows = [rank.rows(factor * sum(shares)) for rank in ranks]
     assert [part.stop - part.start for part in rows] == [factor * n for n in shares]
@@ -42,7 +41,7 @@ def test_rows_follow_the_shares_whatever_the_batch(shares: list[int], factor: in
 @pytest.mark.parametrize(
     "options", ["train.comm_dtype=int8", "train.backend=diloco train.outer_every=3", "train.backend=pytorchddp"]
 )
-def test_slow_worker_takes_less_also_after_a_resume(launcher: Launcher, tmp_path: Path, options: str) -> None:
+def test_slow_worker_takes_less_also_after_a_resume(launcher, tmp_path, options):
     arguments = (*options.split(), "train.shares=auto", "log.checkpoint_interval=5", "log.keep_checkpoints=9")
     whole = launcher.run(*arguments, n=2, nodes=2, first=SLOW, code=0)
     (shares,) = re.findall(r"each worker: (\d+), (\d+)", "".join(whole.log))
@@ -54,7 +53,7 @@ def test_slow_worker_takes_less_also_after_a_resume(launcher: Launcher, tmp_path
 
 
 @pytest.mark.dist
-def test_log_tells_of_a_slow_worker_in_another_node(launcher: Launcher) -> None:
+def test_log_tells_of_a_slow_worker_in_another_node(launcher):
     run = launcher.run("train.n_steps=3", n=2, nodes=2, first=SLOW, code=0)
     assert re.search(
         r'rank 1 takes [2-4]\.\d times as long .* with train.shares = "auto" a step would', "".join(run.log)
@@ -74,6 +73,6 @@ def test_log_tells_of_a_slow_worker_in_another_node(launcher: Launcher) -> None:
         ),
     ],
 )
-def test_shares_are_numbers_by_node_or_worker(launcher: Launcher, shares: str, nodes: int, message: str) -> None:
+def test_shares_are_numbers_by_node_or_worker(launcher, shares, nodes, message):
     run = launcher.run(f"train.shares={shares}", "train.n_steps=3", n=4, nodes=nodes)
     assert message in run.errors[0]

@@ -3,7 +3,6 @@
 import copy
 from functools import partial
 from itertools import count
-from typing import Any
 
 import pytest
 import torch
@@ -16,7 +15,6 @@ from decent.simulate import simulate
 from model import GPT
 from optim import build_optimizer, lr_at
 from tests.checkpoints import saved_states
-from tests.launcher import Launcher
 
 OPTIONS = {
     "ring, AdamW, embedding apart": "train.topology=ring train.optim.name=adamw train.optim.embedding_lr_factor=4",
@@ -33,7 +31,7 @@ OPTIONS = {
 
 @pytest.mark.dist
 @pytest.mark.parametrize("options", [pytest.param(text, id=name) for name, text in OPTIONS.items()])
-def test_workers_reach_the_parameters_of_the_simulation(launcher: Launcher, options: str) -> None:
+def test_workers_reach_the_parameters_of_the_simulation(launcher, options):
     cfg = load_config(launcher.config, [f"data_dir={launcher.corpus}", *options.split()])
     n = 2 if cfg.train.averages_moments else 4  # more of them add up rounded moments in another order
     train, rows = cfg.train, cfg.train.global_batch_size // n
@@ -42,9 +40,9 @@ def test_workers_reach_the_parameters_of_the_simulation(launcher: Launcher, opti
     gpts = [copy.deepcopy(gpt) for gpt in [GPT(cfg.model, train.context_length)] * n]
     sizes = train.micro_batch_size or rows
     new_optimizer = partial(build_optimizer, cfg=train.optim, lr=0.0, compile=False)
-    optimizers: list[Any] = [new_optimizer(gpt, embedding=gpt.wte.weight) for gpt in gpts]
+    optimizers = [new_optimizer(gpt, embedding=gpt.wte.weight) for gpt in gpts]
 
-    def backward(gpt: Any, rank: int, step: int) -> None:
+    def backward(gpt, rank, step):
         for group in optimizers[rank].param_groups:
             group["lr"] = lr_at(step, train.lr_schedule, train.n_steps) * group["lr_factor"]
         x, y = dataset.batch("train", step, slice(rank * rows, rank * rows + rows), train.global_batch_size)
@@ -58,7 +56,7 @@ def test_workers_reach_the_parameters_of_the_simulation(launcher: Launcher, opti
     if train.averages_moments:  # between the exchange of the parameters and the first worker's step
         step_first, steps = optimizers[0].step, count()
 
-        def mix_and_step() -> None:
+        def mix_and_step():
             if step := next(steps):
                 moments = [optimizer.first_moments() for optimizer in optimizers]
                 mix_moments_(moments, topology, step, train.average_moments_every, 1)

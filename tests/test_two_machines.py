@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from scripts.lab.network import build_lab
-from tests.launcher import ROOT, Launcher
+from tests.launcher import ROOT
 from tests.scripts.test_netlab import needs_lab
 
 ADDRESSES = {"<first machine>": "10.88.0.11", "<second machine>": "10.88.0.12"}
@@ -19,7 +19,7 @@ echo 'hosts: files' >nsswitch && mount --bind nsswitch /etc/nsswitch.conf
 """
 
 
-def commands(heading: str) -> list[str]:
+def commands(heading):
     """Return the torchrun commands below a heading, the first one for the first machine."""
     page = (ROOT / "docs/start.md").read_text(encoding="utf-8").replace("\\\n", "")
     [section] = re.findall(rf"^## {heading}$(.*?)^## ", page, re.DOTALL | re.MULTILINE)
@@ -31,7 +31,7 @@ def commands(heading: str) -> list[str]:
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("heading", ["Two machines without SLURM", "Two desktops that come and go"])
-def test_two_machines_train_by_address(launcher: Launcher, tmp_path: Path, heading: str) -> None:
+def test_two_machines_train_by_address(launcher, tmp_path, heading):
     env = launcher.environment(
         tmp_path, {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int("until" in commands(heading)[0]))}
     )

@@ -4,9 +4,7 @@ import json
 import os
 import pickle
 import shutil
-from collections.abc import Callable
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import pytest
@@ -24,7 +22,7 @@ from data.tokenizer import encode_by, encoding_of_model, gpt2_encoding
 from data.vocabulary import OwnEncoding, keep_encoding, read_encoding
 from scripts import evaluate, export_hf, sample
 from scripts.run_files import load_gpt
-from tests.launcher import ROOT, Launcher
+from tests.launcher import ROOT
 from tests.models import CONTEXT, save_model
 
 TEXT = "The rain, [it] falls:\n naïve \u65e5\u672c\u8a9e \U0001f600 3rd"
@@ -32,7 +30,7 @@ WORDS = "the rain falls on the river and the old mill"  # which also WordPiece w
 IDS = {c: i for i, c in enumerate(sorted({*TEXT, *WORDS}))}
 
 
-def train(tokenizer: Tokenizer, trainer: Any, cut: Any, decoder: Any) -> Tokenizer:
+def train(tokenizer, trainer, cut, decoder):
     """Return a tokenizer of the texts, with the limits of its last use."""
     tokenizer.pre_tokenizer, tokenizer.decoder = cut, decoder
     tokenizer.train_from_iterator([TEXT, WORDS] * 20, trainer)
@@ -41,20 +39,20 @@ def train(tokenizer: Tokenizer, trainer: Any, cut: Any, decoder: Any) -> Tokeniz
     return tokenizer
 
 
-def byte_pairs(end: str = "<|endoftext|>", *, prefix: bool = False) -> Tokenizer:
+def byte_pairs(end="<|endoftext|>", *, prefix=False):
     letters = pre_tokenizers.ByteLevel.alphabet()
     trainer = trainers.BpeTrainer(vocab_size=300, special_tokens=[end], initial_alphabet=letters, show_progress=False)
     return train(Tokenizer(models.BPE()), trainer, pre_tokenizers.ByteLevel(prefix), decoders.ByteLevel())
 
 
-def write_characters(folder: Path) -> None:
+def write_characters(folder):
     """Write the files of nanoGPT's data/shakespeare_char/prepare.py."""
     for split in ("train", "val"):
         np.array([IDS[c] for c in TEXT * 20], "<u2").tofile(folder / f"{split}.bin")
     (folder / "meta.pkl").write_bytes(pickle.dumps({"vocab_size": len(IDS), "stoi": IDS, "itos": {}}))
 
 
-def write_older_files(folder: Path) -> None:
+def write_older_files(folder):
     """Write what slow tokenizers had, with added tokens."""
     byte_pairs().model.save(str(folder))
     (folder / "added_tokens.json").write_text('{"<|user|>": 301, "<|pad|>": 300}')
@@ -63,7 +61,7 @@ def write_older_files(folder: Path) -> None:
     )
 
 
-def write_without_weights(folder: Path) -> None:
+def write_without_weights(folder):
     """Add tokens, also the end of a text, without weights for them: the model's table was not resized."""
     tokenizer = byte_pairs("<mask>")
     tokenizer.add_special_tokens(["<|endoftext|>", "<|pad|>"])
@@ -71,14 +69,14 @@ def write_without_weights(folder: Path) -> None:
     (folder / "tokenizer_config.json").write_text('{"eos_token": "<|endoftext|>", "pad_token": "<|pad|>"}')
 
 
-def write_older_merges(folder: Path) -> None:
+def write_older_merges(folder):
     """Write merges as tokenizers before 0.20 did, of a vocabulary that names no end of text."""
     saved = json.loads(byte_pairs("<mask>", prefix=True).to_str())
     saved["model"]["merges"] = [" ".join(merge) for merge in saved["model"]["merges"]]
     (folder / "tokenizer.json").write_text(json.dumps(saved))
 
 
-def write_unigram(folder: Path) -> None:
+def write_unigram(folder):
     pieces = ["<unk>", "<s>", "</s>", "\u2581The", "\u2581rain", *sorted({*TEXT, "\u2581"} - {" "})]
     tokenizer = Tokenizer(models.Unigram([(piece, -1.0 - (len(piece) == 1)) for piece in pieces], unk_id=0))
     tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.Metaspace(), decoders.Metaspace()
@@ -86,7 +84,7 @@ def write_unigram(folder: Path) -> None:
     tokenizer.save(str(folder / "tokenizer.json"))
 
 
-def write_word_pieces(folder: Path) -> None:
+def write_word_pieces(folder):
     special = ["[UNK]", "[CLS]", "[SEP]"]
     trainer = trainers.WordPieceTrainer(vocab_size=60, special_tokens=special, show_progress=False)
     model, cut = models.WordPiece(unk_token="[UNK]"), pre_tokenizers.BertPreTokenizer()
@@ -97,7 +95,7 @@ def write_word_pieces(folder: Path) -> None:
     (folder / "tokenizer_config.json").write_text('{"tokenizer_class": "BertTokenizer", "sep_token": "[SEP]"}')
 
 
-KINDS: dict[str, tuple[Callable[[Path], object], int, str, int | None]] = {
+KINDS = {
     # what writes the files of a vocabulary, its size, a text that it writes back, and the end of a text
     "gpt2": (Path.exists, 50257, TEXT, 50256),
     "gpt2-4096": (Path.exists, 4096, TEXT, 4095),
@@ -111,9 +109,7 @@ KINDS: dict[str, tuple[Callable[[Path], object], int, str, int | None]] = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_text_survives_in_the_tokens_of_its_model(
-    kind: str, tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_text_survives_in_the_tokens_of_its_model(kind, tmp_path, capsys, monkeypatch):
     model, hf, corpus = (tmp_path / name for name in ("model", "hf", "corpus"))
     write, vocab_size, text, end = KINDS[kind]
     model.mkdir()
@@ -152,7 +148,7 @@ def test_text_survives_in_the_tokens_of_its_model(
     lines = capsys.readouterr().out.splitlines()
     assert lines == [lines[0]] * 4 + lines[4:5] * 2
 
-    starts: list[list[int]] = []
+    starts = []
     monkeypatch.setattr(
         "model.GPT.generate", lambda _, x, *__, **___: starts.append(x[0].tolist()) or map(torch.tensor, ids)
     )
@@ -171,9 +167,7 @@ def test_text_survives_in_the_tokens_of_its_model(
         ("", 52000, "a model of 52000 tokens, but GPT-2 has 50257 (or 4096); copy the tokenizer.json"),
     ],
 )
-def test_tokens_that_do_not_fit_are_named(
-    tmp_path: Path, refusal: Callable[..., str], content: str, vocab_size: int, message: str
-) -> None:
+def test_tokens_that_do_not_fit_are_named(tmp_path, refusal, content, vocab_size, message):
     save_model(tmp_path / "best_model.pth", vocab_size=vocab_size)
     (tmp_path / "config.json").write_text("{}")
     if content:
@@ -182,7 +176,7 @@ def test_tokens_that_do_not_fit_are_named(
 
 
 @pytest.fixture(params=["run", "nanogpt"])
-def trained(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
+def trained(request, tmp_path, monkeypatch):
     """Folder of an untrained model with a padded vocabulary, which names its corpus in its own way."""
     monkeypatch.chdir(tmp_path)
     for folder in ("data/chars", "log/a", "out"):
@@ -198,9 +192,7 @@ def trained(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
     return "out"
 
 
-def test_model_writes_the_characters_of_its_corpus(
-    trained: str, capsys: pytest.CaptureFixture[str], refusal: Callable[..., str]
-) -> None:
+def test_model_writes_the_characters_of_its_corpus(trained, capsys, refusal):
     for prompt in ("", "the rain"):
         assert sample.main([trained, "--prompt", prompt, "--tokens=60", "--temperature=2", "--device=cpu"]) == 0
         said = capsys.readouterr().out
@@ -211,7 +203,7 @@ def test_model_writes_the_characters_of_its_corpus(
     assert f"vocabulary of {len(IDS)} tokens lacks 'X'" in refusal(sample.main, trained, "--prompt", "the X")
 
 
-def test_vocabulary_beside_a_model_is_of_its_last_corpus(tmp_path: Path) -> None:
+def test_vocabulary_beside_a_model_is_of_its_last_corpus(tmp_path):
     """But a run that resumes keeps its own if the corpus does not say which it has."""
     own, of_gpt2 = tmp_path / "own", tmp_path / "gpt2"
     for corpus in (own, of_gpt2):
@@ -226,12 +218,12 @@ def test_vocabulary_beside_a_model_is_of_its_last_corpus(tmp_path: Path) -> None
 
 
 class Attack:
-    def __reduce__(self) -> Any:
+    def __reduce__(self):
         return os.mkdir, ("attacked",)
 
 
 @pytest.mark.parametrize("meta", [{"stoi": Attack()}, {"stoi": {"a": Attack()}}, {"vocab_size": 65}, {"stoi": 5}, []])
-def test_table_runs_no_code_and_holds_ids(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, meta: object) -> None:
+def test_table_runs_no_code_and_holds_ids(tmp_path, monkeypatch, meta):
     monkeypatch.chdir(tmp_path)
     Path("meta.pkl").write_bytes(pickle.dumps(meta))
     assert read_vocabulary(tmp_path) == {}
@@ -239,7 +231,7 @@ def test_table_runs_no_code_and_holds_ids(tmp_path: Path, monkeypatch: pytest.Mo
 
 
 @given(st.sets(st.text(st.characters(codec="utf-8"), min_size=1), min_size=1), st.data())
-def test_any_text_of_known_tokens_is_written_back(tokens: set[str], data: st.DataObject) -> None:
+def test_any_text_of_known_tokens_is_written_back(tokens, data):
     letters = {c for token in tokens for c in token}
     encoding = OwnEncoding({token: i for i, token in enumerate(sorted(tokens | letters))})
     text = "".join(data.draw(st.lists(st.sampled_from(sorted(tokens)))))
@@ -247,7 +239,7 @@ def test_any_text_of_known_tokens_is_written_back(tokens: set[str], data: st.Dat
 
 
 @pytest.mark.dist
-def test_run_has_the_tokens_of_its_first_weights(launcher: Launcher, tmp_path: Path) -> None:
+def test_run_has_the_tokens_of_its_first_weights(launcher, tmp_path):
     """A model may be moved, also best_model.pth alone, and its corpus and its first weights may go."""
     model, corpus = tmp_path / "model", tmp_path / "corpus"
     model.mkdir()

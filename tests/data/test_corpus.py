@@ -14,7 +14,7 @@ OLDER_META = Path(__file__).parents[1] / "files/b923e09/corpus/meta.json"
 FIELDS = json.loads(OLDER_META.read_text())
 
 
-def test_tokens_are_little_endian_and_read_only(tmp_path: Path) -> None:
+def test_tokens_are_little_endian_and_read_only(tmp_path):
     path = tmp_path / "train.bin"
     path.write_bytes(b"\1\0\0\1\xff\xff")
     tokens = open_tokens(path, 3)
@@ -35,9 +35,7 @@ def test_tokens_are_little_endian_and_read_only(tmp_path: Path) -> None:
         ("short.bin/val.bin", "cannot be read: Not a directory$"),
     ],
 )
-def test_a_bad_file_is_refused_in_words_that_help(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, path: str, message: str
-) -> None:
+def test_a_bad_file_is_refused_in_words_that_help(tmp_path, monkeypatch, path, message):
     monkeypatch.setattr(corpus, "FOLDER", tmp_path / "none")  # this checkout may have such a corpus
     for name, n_bytes in (("empty.bin", 0), ("cut.bin", 7), ("short.bin", 8)):
         (tmp_path / name).write_bytes(bytes(n_bytes))
@@ -45,7 +43,7 @@ def test_a_bad_file_is_refused_in_words_that_help(
         open_tokens(tmp_path / path, 5)
 
 
-def test_missing_corpus_is_told_with_the_place(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_corpus_is_told_with_the_place(tmp_path, monkeypatch):
     """The default folder belongs to the working directory, and the corpus may lie in the repository."""
     (tmp_path / "repository/mine").mkdir(parents=True)
     (tmp_path / "repository/mine/train.bin").touch()
@@ -59,14 +57,14 @@ def test_missing_corpus_is_told_with_the_place(tmp_path: Path, monkeypatch: pyte
     assert Path(str(caught.value).split("`")[1].split()[1]).is_file()  # the command works here
 
 
-def add_header(path: Path, magic: int = 20240520) -> None:
+def add_header(path, magic=20240520):
     """Write what llm.c and modded-nanogpt have before the tokens: 256 numbers of 32 bits."""
     header = np.zeros(256, "<i4")
     header[:3] = magic, 1, path.stat().st_size // 2
     path.write_bytes(header.tobytes() + path.read_bytes())
 
 
-def test_header_of_llm_c_is_no_token(tmp_path: Path) -> None:
+def test_header_of_llm_c_is_no_token(tmp_path):
     ids = np.random.default_rng(0).integers(0, 50257, 1000)
     for split in ("train", "val"):
         ids.astype("<u2").tofile(tmp_path / f"{split}.bin")
@@ -80,7 +78,7 @@ def test_header_of_llm_c_is_no_token(tmp_path: Path) -> None:
         open_tokens(tmp_path / "train.bin", 1001)
 
 
-def test_wide_tokens_behind_a_header_are_named(tmp_path: Path) -> None:
+def test_wide_tokens_behind_a_header_are_named(tmp_path):
     np.arange(1000).astype("<i4").tofile(tmp_path / "a.bin")
     add_header(tmp_path / "a.bin", 20240801)
     with pytest.raises(ValueError, match=r"holds tokens of 32 bits, .*np\.fromfile\(path, np\.int32, offset=1024\)"):
@@ -88,7 +86,7 @@ def test_wide_tokens_behind_a_header_are_named(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("bits", [32, 64])
-def test_tokens_of_another_width_are_named(tmp_path: Path, bits: int) -> None:
+def test_tokens_of_another_width_are_named(tmp_path, bits):
     ids = np.random.default_rng(0).integers(0, 2**16, 5000)
     for last, advice in ((65535, rf"convert it with .*np\.int{bits}"), (65536, "its id 65536 does not fit")):
         ids[-1] = last
@@ -110,7 +108,7 @@ def test_tokens_of_another_width_are_named(tmp_path: Path, bits: int) -> None:
     ],
     ids=range(8),
 )
-def test_an_invalid_description_is_an_error(tmp_path: Path, text: str) -> None:
+def test_an_invalid_description_is_an_error(tmp_path, text):
     (tmp_path / "meta.json").write_text(text)
     with pytest.raises(ValueError, match=r"meta\.json: does not describe a corpus"):
         read_meta(tmp_path)

@@ -1,7 +1,6 @@
 """data/split.py: few long texts give a part of one to validation, never much more than its share, never a blank one."""
 
 import os
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -12,7 +11,7 @@ from data.split import cut_text, n_tokens_to_cut
 from data.tokenizer import gpt2_encoding
 
 
-def split(folder: Path, texts: list[str], val_fraction: float | None = None) -> tuple[str, str]:
+def split(folder, texts, val_fraction=None):
     """Return the text to train on and the text to validate on."""
     for i, text in enumerate(texts):
         (folder / f"{i}.txt").write_text(text)
@@ -21,7 +20,7 @@ def split(folder: Path, texts: list[str], val_fraction: float | None = None) -> 
     return gpt2_encoding().decode(train), gpt2_encoding().decode(val)
 
 
-def test_full_disk_is_named(tmp_path: Path) -> None:
+def test_full_disk_is_named(tmp_path):
     np.array(gpt2_encoding().encode("A line.\n" * 99), "<u2").tofile(tmp_path / "train.bin")
     (tmp_path / "val.bin").symlink_to("/dev/full")
     with pytest.raises(OSError, match="No space left on device"):
@@ -41,7 +40,7 @@ LINES = "".join(f"Line {i} of a novel in which somebody walks.\n" for i in range
     ],
     ids=["lines", "title", "one line", "no space"],
 )
-def test_a_long_text_is_cut_near_its_share(tmp_path: Path, text: str, end: str | tuple[str, ...]) -> None:
+def test_a_long_text_is_cut_near_its_share(tmp_path, text, end):
     train, val = split(tmp_path, [text], 0.1)
     assert train + val == f"<|endoftext|>{text}<|endoftext|>"
     assert 0.09 < len(val) / len(text) < 0.11
@@ -50,7 +49,7 @@ def test_a_long_text_is_cut_near_its_share(tmp_path: Path, text: str, end: str |
 
 @pytest.mark.parametrize("n", [2, 3, 5])
 @pytest.mark.parametrize("fraction", [None, 0.03])
-def test_few_long_texts_lose_a_part_of_one(tmp_path: Path, n: int, fraction: float | None) -> None:
+def test_few_long_texts_lose_a_part_of_one(tmp_path, n, fraction):
     texts = [LINES.replace("novel", str(i)) for i in range(n)]
     train, val = split(tmp_path, texts, fraction)
     assert len(val) / (len(train) + len(val)) < (fraction or 0.1) + 0.005
@@ -58,7 +57,7 @@ def test_few_long_texts_lose_a_part_of_one(tmp_path: Path, n: int, fraction: flo
     assert train.count("<|endoftext|>") == n - 1
 
 
-def test_blank_texts_and_ends_are_not_validated_on(tmp_path: Path) -> None:
+def test_blank_texts_and_ends_are_not_validated_on(tmp_path):
     for texts in ([LINES + "\n" * 50_000], [LINES, "\n \n"], ["", LINES], ["\n", " ", "", LINES]):
         for old in tmp_path.glob("*.txt"):
             old.unlink()
@@ -68,7 +67,7 @@ def test_blank_texts_and_ends_are_not_validated_on(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(("n_tokens", "n_val"), [(10**8, 50_000), (10**6, 20_000), (10**5, 10_000)])
-def test_a_single_text_gives_the_share_of_a_corpus(tmp_path: Path, n_tokens: int, n_val: int) -> None:
+def test_a_single_text_gives_the_share_of_a_corpus(tmp_path, n_tokens, n_val):
     for name, n in (("val", n_tokens), ("train", 0)):
         (tmp_path / f"{name}.bin").touch()
         os.truncate(tmp_path / f"{name}.bin", 2 * n)

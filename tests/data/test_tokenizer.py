@@ -1,6 +1,5 @@
 """data/tokenizer.py: GPT-2's own token ids from files that are whole, whatever the text."""
 
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -29,7 +28,7 @@ HOSTILE = {
 }
 
 
-def test_the_vocabulary_is_gpt2s(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_the_vocabulary_is_gpt2s(monkeypatch):
     monkeypatch.setenv("TIKTOKEN_CACHE_DIR", "")
     folder = download_model(tokenizer.GPT2, ["merges.txt", "vocab.json"])
     files = str(folder / "merges.txt"), str(folder / "vocab.json")
@@ -39,11 +38,11 @@ def test_the_vocabulary_is_gpt2s(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("name", HOSTILE)
-def test_hostile_text_has_the_ids_of_encode_ordinary(name: str) -> None:
+def test_hostile_text_has_the_ids_of_encode_ordinary(name):
     assert encode(HOSTILE[name]).tolist() == gpt2_encoding().encode_ordinary(HOSTILE[name])
 
 
-def test_endless_spaces_are_cut_as_the_pattern_would() -> None:
+def test_endless_spaces_are_cut_as_the_pattern_would():
     for n, end in [(600_000, " x"), (600_000, "\nx"), (600_000, "x")]:  # on these it does not yet
         text = "a" + " " * n + end
         assert encode(text).tolist() == gpt2_encoding().encode_ordinary(text)
@@ -55,11 +54,11 @@ def test_endless_spaces_are_cut_as_the_pattern_would() -> None:
 @settings(max_examples=300)
 @given(st.text())
 @example("\u0c5c's")
-def test_any_text_has_the_ids_of_encode_ordinary(text: str) -> None:
+def test_any_text_has_the_ids_of_encode_ordinary(text):
     assert encode(text).tolist() == gpt2_encoding().encode_ordinary(text)
 
 
-def test_without_the_hub_one_line_says_which_file_to_put_where(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_without_the_hub_one_line_says_which_file_to_put_where(tmp_path, monkeypatch):
     merges = gpt2_merges()
     monkeypatch.setattr("huggingface_hub.HfApi.model_info", Mock(side_effect=OSError("No\nroute to host")))
     monkeypatch.setattr("huggingface_hub.constants.HF_HOME", str(tmp_path))

@@ -10,7 +10,7 @@ DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.bool]
 
 
 @given(st.sampled_from(DTYPES), st.sampled_from([1, 7, CHUNK, 3 * CHUNK + 1]), st.data())
-def test_any_difference_changes_the_checksum(dtype: torch.dtype, size: int, data: st.DataObject) -> None:
+def test_any_difference_changes_the_checksum(dtype, size, data):
     """So does the order of the tensors."""
     x = torch.arange(size).remainder(251).to(dtype)
     places = data.draw(st.lists(st.integers(0, size - 1), min_size=1, max_size=9, unique=True))
@@ -21,7 +21,7 @@ def test_any_difference_changes_the_checksum(dtype: torch.dtype, size: int, data
     assert checksum([x, y]) != checksum([y, x])
 
 
-def test_checksum_depends_on_the_place_of_a_number() -> None:
+def test_checksum_depends_on_the_place_of_a_number():
     places = range(0, 2 * CHUNK, 1001)
     sums = {checksum([torch.zeros(2 * CHUNK).index_fill(0, torch.tensor(i), 1)]) for i in places}
     assert len(sums) == len(places)

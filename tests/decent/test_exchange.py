@@ -1,8 +1,6 @@
 """Kernels that an exchange queues on a GPU, counted without one."""
 
 import re
-from collections.abc import Callable
-from typing import Any
 
 import pytest
 import torch
@@ -20,7 +18,7 @@ NO_KERNEL = r"prim|profiler|empty|recv"  # NCCL receives and sends in one
 class Count(TorchDispatchMode):
     n_kernels = 0
 
-    def __torch_dispatch__(self, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+    def __torch_dispatch__(self, func, types, args=(), kwargs=None):
         self.n_kernels += not (func.is_view or re.search(NO_KERNEL, str(func)))
         return func(*args, **(kwargs or {}))
 
@@ -28,16 +26,14 @@ class Count(TorchDispatchMode):
 class Now:
     """Runs an exchange in this thread."""
 
-    def run(self, function: Callable[[], None]) -> None:
+    def run(self, function):
         function()
 
-    def wait(self) -> None: ...
+    def wait(self): ...
 
 
 @pytest.mark.parametrize(("name", "nodes", "local"), [("exp", 6, 1), ("alternating-exp-ring", 2, 4)])
-def test_exchange_of_the_largest_gpt2_fits_into_the_queue_of_a_gpu(
-    monkeypatch: pytest.MonkeyPatch, name: str, nodes: int, local: int
-) -> None:
+def test_exchange_of_the_largest_gpt2_fits_into_the_queue_of_a_gpu(monkeypatch, name, nodes, local):
     """It holds about 1,000 kernels. With more, the next forward pass would wait."""
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=nodes * local)
     monkeypatch.setattr(dist, "get_backend", lambda: "nccl")

@@ -2,7 +2,6 @@
 
 import runpy
 import sys
-from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
@@ -23,9 +22,7 @@ OURS = str(ROOT / "config/gpt2-small.toml")
         ("quickstart.toml", "quickstart.toml"),  # the user has one
     ],
 )
-def test_only_a_plain_name_means_our_file(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, argument: str, expected: str
-) -> None:
+def test_only_a_plain_name_means_our_file(tmp_path, monkeypatch, argument, expected):
     (tmp_path / "quickstart.toml").touch()
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr(sys, "path", [*sys.path])

@@ -20,7 +20,7 @@ WORLDS += [("exp", 16, 4), *((name, 8, 4) for name in get_args(TopologyName) if 
 
 
 @st.composite
-def updates(draw: st.DrawFn) -> list[tuple[float, float, bool]]:
+def updates(draw):
     """Size of each step's updates, share of the parameters that move, and whether all workers move alike."""
     quiet = draw(st.integers(0, 30))  # steps before something jumps
     sizes = st.sampled_from([0.0, 1e-8, 1e-4, 1e-3, 2e-3, 0.1, 10.0])
@@ -30,9 +30,7 @@ def updates(draw: st.DrawFn) -> list[tuple[float, float, bool]]:
 
 @settings(max_examples=60)
 @given(st.sampled_from(WORLDS), st.integers(1, 3), updates(), st.integers(0, 2**32))
-def test_no_element_wraps_whatever_the_updates(
-    world: tuple[str, int, int], gossip_every: int, steps: list[tuple[float, float, bool]], seed: int
-) -> None:
+def test_no_element_wraps_whatever_the_updates(world, gossip_every, steps, seed):
     """The simulation asserts it in every round."""
     generator = torch.Generator().manual_seed(seed)
     x = torch.randn(8 * BLOCK, generator=generator).repeat(world[1], 1)
@@ -48,7 +46,7 @@ def test_no_element_wraps_whatever_the_updates(
 
 @pytest.mark.parametrize("comm_dtype", [torch.bfloat16, torch.int8])
 @pytest.mark.parametrize("world", [("exp", 3, 3), ("ring", 3, 3), ("alternating-exp-ring", 4, 2)])
-def test_rounded_averages_keep_mean_and_reach_consensus(world: tuple[str, int, int], comm_dtype: torch.dtype) -> None:
+def test_rounded_averages_keep_mean_and_reach_consensus(world, comm_dtype):
     start = torch.randn(world[1], BLOCK, generator=torch.Generator().manual_seed(0))
     x = torch.zeros_like(start)  # equal for all workers
     mix_ = mixing([x], build_topology(*world), comm_dtype)
@@ -60,7 +58,7 @@ def test_rounded_averages_keep_mean_and_reach_consensus(world: tuple[str, int, i
     assert (x - x.mean(0)).norm() < 0.01 * (start - start.mean(0)).norm()
 
 
-def test_updates_can_lead_neighbours_to_the_end_of_the_grid() -> None:
+def test_updates_can_lead_neighbours_to_the_end_of_the_grid():
     """So it is no wider than the proof needs."""
     topology, last = build_topology("exp", 8, 8), 20
     modulo = plan_modulo(topology)
@@ -78,7 +76,7 @@ def test_updates_can_lead_neighbours_to_the_end_of_the_grid() -> None:
     assert 0.9 * REACH * width < (x[0] - x[1 << last % 3]).abs().max() <= REACH * width
 
 
-def test_codes_tell_the_exact_difference_of_places_on_the_grid() -> None:
+def test_codes_tell_the_exact_difference_of_places_on_the_grid():
     generator, modulo = torch.Generator().manual_seed(0), plan_modulo(build_topology("exp", 2, 2))
     x = torch.randn(64 * BLOCK, generator=generator)
     y = x + 1e-3 * torch.randn(x.shape, generator=generator)
@@ -92,7 +90,7 @@ def test_codes_tell_the_exact_difference_of_places_on_the_grid() -> None:
 
 
 @given(st.integers(0, 2**32), st.sampled_from([1e-12, 1e-3, 1e6]))
-def test_moments_are_rounded_by_a_share_of_the_largest(seed: int, size: float) -> None:
+def test_moments_are_rounded_by_a_share_of_the_largest(seed, size):
     x, code = size * torch.randn(BLOCK, generator=torch.Generator().manual_seed(seed)), Fractions()
     x[:128] = 0
     sent = code.encode(x)
@@ -101,12 +99,12 @@ def test_moments_are_rounded_by_a_share_of_the_largest(seed: int, size: float) -
     assert ((code.decode(sent) - x).abs() <= largest / 250).all()
 
 
-def test_width_follows_from_the_mixing_matrices() -> None:
+def test_width_follows_from_the_mixing_matrices():
     # Two workers differ by both updates, 2 m, and by the roundings of the last round, at most a width of then.
     modulo = plan_modulo(build_topology("exp", 2, 2))
     assert modulo.cell == pytest.approx(2 / (127 - 1 / 8 - 1 / modulo.memory), abs=1e-6)
 
 
-def test_slow_topology_is_refused_with_what_would_work() -> None:
+def test_slow_topology_is_refused_with_what_would_work():
     with pytest.raises(ValueError, match=r'"ring" on 100 workers mixes too slowly for .*: use "bfloat16"'):
         plan_modulo(build_topology("ring", 100, 10))

@@ -10,11 +10,11 @@ from hypothesis import strategies as st
 
 from config import TopologyName
 from decent.modulo import factor_mixing_matrix
-from decent.topology import _ROUNDS, Topology, build_topology
+from decent.topology import _ROUNDS, build_topology
 
 
 @st.composite
-def topologies(draw: st.DrawFn) -> Topology:
+def topologies(draw):
     name = draw(st.sampled_from(get_args(TopologyName)))
     local = draw(st.integers(1, 5))
     nodes = draw(st.integers(1, 10).map(lambda half: 2 * half) if name == "alternating-exp-ring" else st.integers(1, 8))
@@ -22,7 +22,7 @@ def topologies(draw: st.DrawFn) -> Topology:
 
 
 @given(topologies(), st.integers(0, 100), st.data())
-def test_every_mixing_matrix_keeps_the_mean(topology: Topology, step: int, data: st.DataObject) -> None:
+def test_every_mixing_matrix_keeps_the_mean(topology, step, data):
     """By pairs and groups as by two nodes, and if workers count by unequal shares. Equal ones: doubly stochastic."""
     n = topology.world_size
     shares = data.draw(st.just(()) | st.lists(st.integers(1, 99), min_size=n, max_size=n).map(tuple))
@@ -37,8 +37,8 @@ def test_every_mixing_matrix_keeps_the_mean(topology: Topology, step: int, data:
     assert np.count_nonzero(between, axis=1).max() <= 2  # pairs, of groups or of single workers
 
 
-def test_topology_may_draw_its_groups_from_the_seed(monkeypatch: pytest.MonkeyPatch) -> None:
-    def draw_pairs(n: int, _: int, seed: int) -> list[tuple[tuple[int, ...], ...]]:
+def test_topology_may_draw_its_groups_from_the_seed(monkeypatch):
+    def draw_pairs(n, _, seed):
         ranks = np.random.default_rng(seed).permutation(n).reshape(-1, 2)
         return [tuple(tuple(sorted(map(int, pair))) for rank in range(n) for pair in ranks if rank in pair)]
 
@@ -47,12 +47,12 @@ def test_topology_may_draw_its_groups_from_the_seed(monkeypatch: pytest.MonkeyPa
     assert first == again != other
 
 
-def is_directed(topology: Topology) -> bool:
+def is_directed(topology):
     return topology.name == "exp" and topology.world_size & (topology.world_size - 1) != 0
 
 
 @given(topologies(), st.integers(0, 100))
-def test_rounds_are_disjoint_groups_unless_directed(topology: Topology, step: int) -> None:
+def test_rounds_are_disjoint_groups_unless_directed(topology, step):
     ranks = range(topology.world_size)
     groups = [topology.group(step, rank) for rank in ranks]
     assert all(rank in group and list(group) == sorted(set(group)) for rank, group in enumerate(groups))
@@ -61,18 +61,18 @@ def test_rounds_are_disjoint_groups_unless_directed(topology: Topology, step: in
 
 
 @given(topologies(), st.integers(1, 4), st.integers(0, 20))
-def test_workers_of_an_island_average_like_the_island(islands: Topology, island_size: int, step: int) -> None:
+def test_workers_of_an_island_average_like_the_island(islands, island_size, step):
     n, local = islands.world_size * island_size, islands.local_world_size * island_size
     workers = build_topology(islands.name, n, local, island_size)
     np.testing.assert_array_equal(workers.matrix(step), np.kron(islands.matrix(step), np.eye(island_size)))
 
 
 @given(topologies(), st.integers(0, 50))
-def test_schedule_repeats_after_its_period(topology: Topology, step: int) -> None:
+def test_schedule_repeats_after_its_period(topology, step):
     np.testing.assert_array_equal(topology.matrix(step), topology.matrix(step + topology.period))
 
 
-def product_of_period(topology: Topology, first: int = 0) -> np.ndarray:
+def product_of_period(topology, first=0):
     w = np.eye(topology.world_size)
     for step in range(first, first + topology.period):
         w = topology.matrix(step) @ w
@@ -80,7 +80,7 @@ def product_of_period(topology: Topology, first: int = 0) -> np.ndarray:
 
 
 @given(topologies(), st.integers(0, 20))
-def test_exact_mean_after_the_period(topology: Topology, first: int) -> None:
+def test_exact_mean_after_the_period(topology, first):
     n_nodes = topology.world_size // topology.local_world_size
     exact = {
         "complete": True,
@@ -93,7 +93,7 @@ def test_exact_mean_after_the_period(topology: Topology, first: int) -> None:
 
 
 @given(topologies())
-def test_workers_reach_consensus_in_the_long_run(topology: Topology) -> None:
+def test_workers_reach_consensus_in_the_long_run(topology):
     w = product_of_period(topology)
     deviation = np.linalg.matrix_power(w, 400) - 1 / topology.world_size
     assert np.abs(deviation).max() < 1e-3
@@ -106,11 +106,11 @@ def test_workers_reach_consensus_in_the_long_run(topology: Topology) -> None:
         *(("alternating-exp-ring", n, 2 * rounds) for n, rounds in [(2, 1), (4, 2), (16, 4), (6, 2), (10, 3), (48, 5)]),
     ],
 )
-def test_exp_has_log2_n_rounds_and_alternating_twice_as_many(name: str, n_nodes: int, period: int) -> None:
+def test_exp_has_log2_n_rounds_and_alternating_twice_as_many(name, n_nodes, period):
     assert build_topology(name, n_nodes, 1).period == period
 
 
-def test_exp_on_six_workers_hops_one_two_four() -> None:
+def test_exp_on_six_workers_hops_one_two_four():
     topology = build_topology("exp", 6, 2)
     assert [topology.group(step, 0) for step in range(3)] == [(0, 5), (0, 4), (0, 2)]
     assert topology.matrix(0)[0, 5] == topology.matrix(0)[1, 0] == 0.5
@@ -118,7 +118,7 @@ def test_exp_on_six_workers_hops_one_two_four() -> None:
 
 
 @given(st.integers(3, 40))
-def test_ring_uses_every_edge_in_a_period(n: int) -> None:
+def test_ring_uses_every_edge_in_a_period(n):
     """Two rounds if n is even; else three, in each of which one worker rests."""
     topology = build_topology("ring", n, 1)
     assert topology.period == 2 + n % 2
@@ -127,10 +127,10 @@ def test_ring_uses_every_edge_in_a_period(n: int) -> None:
     assert edges == {tuple(sorted((i, (i + 1) % n))) for i in range(n)}
 
 
-def test_alternating_exp_ring_on_four_nodes_is_the_published_schedule() -> None:
+def test_alternating_exp_ring_on_four_nodes_is_the_published_schedule():
     topology = build_topology("alternating-exp-ring", 16, 4)
 
-    def ranks(*nodes: int) -> tuple[int, ...]:
+    def ranks(*nodes):
         return tuple(rank for node in nodes for rank in range(4 * node, 4 * node + 4))
 
     assert [set(round_) for round_ in topology.rounds] == [
@@ -142,7 +142,7 @@ def test_alternating_exp_ring_on_four_nodes_is_the_published_schedule() -> None:
 
 
 @given(st.integers(1, 20).map(lambda half: 2 * half), st.integers(1, 4))
-def test_half_the_nodes_send_in_each_step_of_alternating(n_nodes: int, local: int) -> None:
+def test_half_the_nodes_send_in_each_step_of_alternating(n_nodes, local):
     topology = build_topology("alternating-exp-ring", n_nodes * local, local)
     for step in range(0, topology.period, 2):
         first, second = (
@@ -153,14 +153,14 @@ def test_half_the_nodes_send_in_each_step_of_alternating(n_nodes: int, local: in
 
 
 @given(st.integers(1, 24).map(lambda half: 2 * half))
-def test_alternating_exp_ring_contracts_on_any_even_number_of_nodes(n_nodes: int) -> None:
+def test_alternating_exp_ring_contracts_on_any_even_number_of_nodes(n_nodes):
     topology = build_topology("alternating-exp-ring", n_nodes, 1)
     eigenvalues = np.linalg.eigvals(product_of_period(topology) - 1 / n_nodes)
     assert np.abs(eigenvalues).max() < 0.75 ** (topology.period / 2)
 
 
 @pytest.mark.parametrize(("n_nodes", "name"), [(1, "exp"), (2, "alternating-exp-ring"), (3, "exp")])
-def test_default_topology_fits_the_number_of_nodes(n_nodes: int, name: str) -> None:
+def test_default_topology_fits_the_number_of_nodes(n_nodes, name):
     for local in (1, 4):
         assert build_topology(None, n_nodes * local, local).name == name
         unequal = build_topology(None, n_nodes * local, local, shares=(1,) * n_nodes * local)
@@ -180,12 +180,12 @@ def test_default_topology_fits_the_number_of_nodes(n_nodes: int, name: str) -> N
         ("exp", 4, 4, 0, "island_size = 0 does not divide"),
     ],
 )
-def test_topology_that_does_not_fit_is_refused(name: str, n: int, local: int, island_size: int, message: str) -> None:
+def test_topology_that_does_not_fit_is_refused(name, n, local, island_size, message):
     with pytest.raises(ValueError, match=message):
         build_topology(name, n, local, island_size)
 
 
 @pytest.mark.parametrize("name", get_args(TopologyName))
 @pytest.mark.timeout(10)
-def test_a_thousand_workers_are_planned_in_seconds(name: str) -> None:
+def test_a_thousand_workers_are_planned_in_seconds(name):
     assert len(build_topology(name, 1024, 4).group(5, 1000)) >= 2

@@ -3,7 +3,6 @@
 import os
 import re
 import subprocess
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -26,7 +25,7 @@ NOT_RUN = {
 PAGES = [ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))]
 
 
-def commands() -> list[str]:
+def commands():
     """Return the indented lines and the cells of tables that a reader types, without comments, each once."""
     text = "\n".join(page.read_text() for page in PAGES).replace(" \\\n", "")  # one command in two lines
     lines = re.findall(r"^    (\S.*?)(?:  +#.*)?$", text, re.MULTILINE) + re.findall(r"\| `([^`]+)` \|", text)
@@ -35,7 +34,7 @@ def commands() -> list[str]:
 
 
 @pytest.fixture(scope="module")
-def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def checkout(tmp_path_factory):
     """A checkout in which a user has trained two runs and has texts of his own."""
     folder = tmp_path_factory.mktemp("checkout")
     copy_checkout(folder)
@@ -53,25 +52,25 @@ def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 @pytest.mark.parametrize("command", [c for c in commands() if not any(re.search(mark, c) for mark in NOT_RUN)])
-def test_command_of_a_page_runs(checkout: Path, command: str) -> None:
+def test_command_of_a_page_runs(checkout, command):
     filled = command.replace("<run>", "run").replace("<other>", "other").replace(" more.jsonl.gz", "")
     env = {**os.environ, "OMP_NUM_THREADS": "1"}
     done = subprocess.run(["bash", "-c", filled], cwd=checkout, env=env, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
 
 
-def test_every_reason_not_to_run_is_needed() -> None:
+def test_every_reason_not_to_run_is_needed():
     assert [mark for mark in NOT_RUN if not any(re.search(mark, command) for command in commands())] == []
 
 
-def test_settings_on_the_pages_are_valid() -> None:
+def test_settings_on_the_pages_are_valid():
     for command in commands():
         if keys := re.findall(r" ([a-z_.]+=\S+)", command):
             config = re.search(r"config/\S+", command)
             load_config(ROOT / (config[0] if config else "config/quickstart.toml"), keys)
 
 
-def test_links_lead_to_files_and_headings() -> None:
+def test_links_lead_to_files_and_headings():
     for page in PAGES:
         for target, place in re.findall(r"\]\((?!https?:)([^)#]*)#?([^)]*)\)", page.read_text(encoding="utf-8")):
             file = page.parent / target if target else page
@@ -82,7 +81,7 @@ def test_links_lead_to_files_and_headings() -> None:
                 assert place in places, f"{page.name}: {target}#{place}"
 
 
-def test_messages_of_the_troubleshooting_page_are_in_the_program() -> None:
+def test_messages_of_the_troubleshooting_page_are_in_the_program():
     page = (ROOT / "docs/troubleshooting.md").read_text()
     messages = re.findall(r"^\| `([a-zA-Z& ]+)`", page.partition("## A silence")[0], re.MULTILINE)
     source = "".join(path.read_text() for path in (ROOT / "decent").rglob("*.py"))

@@ -1,14 +1,12 @@
 """DiLoCo in real gloo processes against the recursion of its paper, written down for all workers in one process."""
 
 import copy
-from typing import Any
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from decent import DiLoCo, World
-from tests.launcher import Launcher
 from tests.multirank.workers import bytes_received, run_workers
 
 pytestmark = pytest.mark.dist
@@ -17,12 +15,12 @@ N, EVERY, LR, MOMENTUM, N_STEPS = 3, 2, 0.7, 0.9, 7
 SIZE = 70_000  # no multiple of what is encoded together
 
 
-def update(rank: int, step: int) -> Tensor:
+def update(rank, step):
     """Return what the inner optimizer of a worker adds in a step."""
     return torch.randn(SIZE, generator=torch.Generator().manual_seed(100 * rank + step)) / 10
 
 
-def train(model: DiLoCo, until: int) -> list[Tensor]:
+def train(model, until):
     """Return the worker's parameters after each step."""
     (p,), seen = model.module.parameters(), []
     for step in range(model.step, until):
@@ -34,12 +32,12 @@ def train(model: DiLoCo, until: int) -> list[Tensor]:
     return seen
 
 
-def new_model(**options: Any) -> DiLoCo:
+def new_model(**options):
     torch.manual_seed(World.from_env().rank)  # DiLoCo has to make them equal
     return DiLoCo(nn.Linear(SIZE, 1, bias=False), EVERY, LR, MOMENTUM, **options)
 
 
-def train_and_resume(comm_dtype: torch.dtype | None) -> tuple[Tensor, list[Tensor], bool, Tensor, float]:
+def train_and_resume(comm_dtype):
     """Return the first parameters and those after each step; whether a run that resumes between two outer steps ends at
     the same bits; where one ends that resumes after a change of workers, from the same parameters on all; and what
     arrives in an outer step, as a multiple of the parameters."""
@@ -60,13 +58,13 @@ def train_and_resume(comm_dtype: torch.dtype | None) -> tuple[Tensor, list[Tenso
 
 
 @pytest.mark.parametrize("comm_dtype", [None, torch.int8])
-def test_outer_steps_follow_the_recursion_of_the_paper(launcher: Launcher, comm_dtype: torch.dtype | None) -> None:
+def test_outer_steps_follow_the_recursion_of_the_paper(launcher, comm_dtype):
     """Douillard et al. 2023, algorithm 1, with torch's SGD as the outer optimizer."""
     results = run_workers(launcher, N, train_and_resume, comm_dtype)
     common = results[0][0].clone()
     outer = torch.optim.SGD([common], lr=LR, momentum=MOMENTUM, nesterov=True)
     own = [common.clone() for _ in range(N)]
-    near: Any = {"atol": 2e-2 if comm_dtype else 1e-5, "rtol": 0}  # 127ths of a change, sent twice
+    near = {"atol": 2e-2 if comm_dtype else 1e-5, "rtol": 0}  # 127ths of a change, sent twice
     for step in range(N_STEPS):
         own = [x + update(rank, step) for rank, x in enumerate(own)]
         if (step + 1) % EVERY == 0:

@@ -1,35 +1,34 @@
 """Models that outlive the block of `connected`. This file is also the program of each worker."""
 
 from pathlib import Path
-from typing import Any
 
 import pytest
 import torch
 from torch import nn
 
 from decent import AllReduceDP, DecentDP, StopRequest, World
-from tests.launcher import ROOT, Launcher
+from tests.launcher import ROOT
 
 pytestmark = pytest.mark.dist
 X = torch.ones(3, 4)
 
 
-def wrap_in_all_ways(world: World) -> list[Any]:
-    gossip: list[dict[str, Any]] = [{"topology": name} for name in ("complete", "exp", "ring", "alternating-exp-ring")]
+def wrap_in_all_ways(world):
+    gossip = [{"topology": name} for name in ("complete", "exp", "ring", "alternating-exp-ring")]
     gossip += [{"comm_dtype": torch.int8}, {"gossip_every": "auto"}, {"island_size": 2}]
-    models: list[Any] = [DecentDP(nn.Linear(4, 4), local_world_size=1, **options) for options in gossip]
+    models = [DecentDP(nn.Linear(4, 4), local_world_size=1, **options) for options in gossip]
     moments = [torch.zeros(9)]
     models[0].average_also(lambda: moments, 2)
     return [*models, *(AllReduceDP(nn.Linear(4, 4), world.device, comm_dtype=sent) for sent in (None, torch.bfloat16))]
 
 
-def take_step(model: Any) -> None:
+def take_step(model):
     model(X).sum().backward()
     model.mix()
     model.exchange()
 
 
-def test_no_thread_of_gloo_outlives_the_block(launcher: Launcher) -> None:
+def test_no_thread_of_gloo_outlives_the_block(launcher):
     """One that frees a tensor while Python ends would abort the process."""
     launcher.run(n=2, train_py=Path(__file__), first=f"sys.path.insert(0, {str(ROOT)!r})", code=0)
 

@@ -2,18 +2,17 @@
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from decent import DecentDP, World, build_topology
 from decent.rounding import mix_moments_
-from tests.launcher import Launcher
 from tests.multirank.workers import run_workers
 
 pytestmark = pytest.mark.dist
 EVERY, STEPS = 4, 6
 
 
-def average(topology: str) -> list[list[Tensor]]:
+def average(topology):
     """Return two tensors that differ by worker, as each of some steps leaves them."""
     rank = World.from_env().rank
     model = DecentDP(nn.Linear(2, 2), topology)
@@ -28,7 +27,7 @@ def average(topology: str) -> list[list[Tensor]]:
 
 
 @pytest.mark.parametrize("topology", ["exp", "ring"])  # in each round of this ring, one worker exchanges with none
-def test_each_part_becomes_its_mean_in_its_turn(launcher: Launcher, topology: str) -> None:
+def test_each_part_becomes_its_mean_in_its_turn(launcher, topology):
     workers = run_workers(launcher, 3, average, topology)
     for first, mean in ((0, torch.arange(10.0) + 5 / 3), (1, torch.full((3,), -1.0))):
         by_step = [torch.stack([worker[step][first].flatten() for worker in workers]) for step in range(STEPS)]
@@ -44,12 +43,12 @@ def test_each_part_becomes_its_mean_in_its_turn(launcher: Launcher, topology: st
 MOMENTS = [(50, 70), (900,), (3, 7)]  # shapes; not all divide by the number of parts
 
 
-def moments_of(rank: int) -> list[Tensor]:
+def moments_of(rank):
     generator = torch.Generator().manual_seed(rank)
     return [torch.randn(shape, generator=generator, dtype=torch.float64) for shape in MOMENTS]
 
 
-def exchange_moments(topology: str, gossip_every: int) -> list[Tensor]:
+def exchange_moments(topology, gossip_every):
     """Return the moments of a worker after some steps."""
     moments, model = moments_of(World.from_env().rank), DecentDP(nn.Linear(99, 99), topology, gossip_every=gossip_every)
     model.average_also(lambda: moments, EVERY, exact=False)
@@ -64,9 +63,7 @@ def exchange_moments(topology: str, gossip_every: int) -> list[Tensor]:
     ("n", "local", "topology", "gossip_every"),
     [(4, 4, "exp", 1), (3, 3, "exp", 6), (4, 2, "alternating-exp-ring", 2), (3, 3, "complete", 1)],
 )
-def test_moments_are_those_of_the_dense_simulation(
-    launcher: Launcher, n: int, local: int, topology: str, gossip_every: int
-) -> None:
+def test_moments_are_those_of_the_dense_simulation(launcher, n, local, topology, gossip_every):
     found = run_workers(launcher, n, exchange_moments, topology, gossip_every, local_world_size=local)
     expected = [moments_of(rank) for rank in range(n)]
     for step in range(1, STEPS + 1):

@@ -7,17 +7,16 @@ import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
-from torch import Tensor, nn
+from torch import nn
 
 from decent import DecentDP, pace
 from decent.pace import smallest_every
-from tests.launcher import Launcher
 from tests.multirank.test_resumed_exchange import train
 from tests.multirank.workers import run_workers
 
 
 @given(st.floats(1e-4, 10), st.floats(1e-3, 10), st.floats(0, 1e-2))
-def test_smallest_part_that_hides_is_taken(whole_s: float, compute_s: float, latency_s: float) -> None:
+def test_smallest_part_that_hides_is_taken(whole_s, compute_s, latency_s):
     times = [(1 / n, latency_s + whole_s / n) for n in (1024, 256, 64, 16, 4, 1)]
     times = times[: 1 + next((i for i, (_, seconds) in enumerate(times) if seconds > 0.2), 5)]  # as they are measured
     k = smallest_every(times, compute_s, lambda k: 1 / k)
@@ -27,7 +26,7 @@ def test_smallest_part_that_hides_is_taken(whole_s: float, compute_s: float, lat
     assert smallest_every(times, compute_s, lambda k: 1 / k + 0.1) >= k  # moments travel too
 
 
-def train_twice() -> tuple[Tensor, Tensor, Tensor, int | None, int | None]:
+def train_twice():
     """Return what a worker ends with when 3 is found by measuring, when it is given, and when the first run resumes.
 
     Behind these stands the number before and after the second step."""
@@ -48,14 +47,14 @@ def train_twice() -> tuple[Tensor, Tensor, Tensor, int | None, int | None]:
 
 
 @pytest.mark.dist
-def test_run_with_the_number_that_was_found_has_the_same_bits(launcher: Launcher) -> None:
+def test_run_with_the_number_that_was_found_has_the_same_bits(launcher):
     for measured, given_, resumed, before, after in run_workers(launcher, 2, train_twice):
         assert (before, after) == (None, 3)
         assert torch.equal(measured, given_)
         assert torch.equal(measured, resumed)
 
 
-def numbers_after_a_resume() -> list[int | None]:
+def numbers_after_a_resume():
     """Return gossip_every after each of two steps of a run that resumes from a mean, and evaluates first."""
     model, numbers = DecentDP(nn.Linear(9, 9), "exp", gossip_every="auto"), []
     model.resume_exchange({"step": 5, "gossip_every": None})
@@ -69,7 +68,7 @@ def numbers_after_a_resume() -> list[int | None]:
 
 
 @pytest.mark.dist
-def test_first_step_after_a_resume_is_not_measured(launcher: Launcher) -> None:
+def test_first_step_after_a_resume_is_not_measured(launcher):
     """It compiles the model."""
     [(first, second)] = run_workers(launcher, 1, numbers_after_a_resume)
     assert first is None

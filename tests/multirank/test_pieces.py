@@ -8,16 +8,15 @@ from config import ModelConfig
 from decent import AllReduceDP
 from decent.decent_dp import flatten_parameters
 from model import GPT
-from tests.launcher import Launcher
 from tests.multirank.workers import run_workers
 
 
-def count_pieces() -> int:
+def count_pieces():
     """Return the number for four layers of GPT-2, whose parameters are views of one buffer, as in islands."""
     pieces, module = [], GPT(ModelConfig(n_layers=4, n_heads=1, n_embd=160, vocab_size=9), 4)
     flatten_parameters(module)  # 5 MB: more than DDP sends at a time
 
-    def backend(graph: torch.fx.GraphModule, inputs: list[torch.Tensor]) -> object:
+    def backend(graph, inputs):
         pieces.append(graph)
         return lookup_backend("aot_eager")(graph, inputs)
 
@@ -28,5 +27,5 @@ def count_pieces() -> int:
 
 
 @pytest.mark.dist
-def test_compiler_makes_five_pieces_inside_a_node(launcher: Launcher) -> None:
+def test_compiler_makes_five_pieces_inside_a_node(launcher):
     assert run_workers(launcher, 1, count_pieces) == [5]

@@ -2,18 +2,17 @@
 
 import copy
 import functools
-from typing import Any, NamedTuple
+from typing import NamedTuple
 from unittest.mock import patch
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from decent import DecentDP, World, exchange
 from decent.codes import INT4
 from decent.topology import BLOCK
-from tests.launcher import Launcher
-from tests.multirank.test_decent_dp import Shape, run_checks
+from tests.multirank.test_decent_dp import run_checks
 from tests.multirank.workers import run_workers
 
 pytestmark = pytest.mark.dist
@@ -27,11 +26,11 @@ class Run(NamedTuple):
     gossip_every: int = 1
     island_size: int = 1
 
-    def wrap(self) -> DecentDP:
+    def wrap(self):
         return DecentDP(nn.Linear(103, 103, bias=False), **self._asdict())
 
 
-def train(model: DecentDP, until: int) -> Tensor:
+def train(model, until):
     """Change the worker's parameters at random, by less and less, until a step. Return a copy of them."""
     (p,), island = model.parameters(), World.from_env().rank // model.island_size
     for step in range(model.step, until):
@@ -42,7 +41,7 @@ def train(model: DecentDP, until: int) -> Tensor:
     return p.detach().clone()
 
 
-def resume_from_each_step(run: Run, then: Run) -> tuple[Tensor, list[Tensor]]:
+def resume_from_each_step(run, then):
     """Return the last parameters of an undisturbed run, and of the runs that `then` resumed from each of its steps."""
     whole, resumed = run.wrap(), then.wrap()
     ends = []
@@ -55,7 +54,7 @@ def resume_from_each_step(run: Run, then: Run) -> tuple[Tensor, list[Tensor]]:
     return train(whole, N_STEPS), ends
 
 
-RUNS: dict[Shape, list[Run]] = {
+RUNS = {
     (3, 3): [
         *(Run("complete"), Run("ring"), Run("exp", torch.bfloat16)),
         *(Run("exp", torch.int8), Run("ring", INT4), Run("ring", INT4, gossip_every=3)),
@@ -76,7 +75,7 @@ CHANGES = [
 
 
 @functools.cache
-def launch(launcher: Launcher, world: Shape) -> dict[tuple[Run, Run], list[Any]]:
+def launch(launcher, world):
     """Results of each rank, by run."""
     runs = [(run, run) for run in RUNS[world]] + (CHANGES if world == (3, 3) else [])
     checks = [(resume_from_each_step, *pair) for pair in runs]
@@ -85,13 +84,13 @@ def launch(launcher: Launcher, world: Shape) -> dict[tuple[Run, Run], list[Any]]
 
 
 @pytest.mark.parametrize(("world", "run"), [(world, run) for world, runs in RUNS.items() for run in runs])
-def test_resumed_exchanges_end_with_the_same_bits(launcher: Launcher, world: Shape, run: Run) -> None:
+def test_resumed_exchanges_end_with_the_same_bits(launcher, world, run):
     for whole, ends in launch(launcher, world)[run, run]:
         assert [torch.equal(end, whole) for end in ends] == [True] * len(ends)
 
 
 @pytest.mark.parametrize(("run", "then"), CHANGES)
-def test_another_code_resumes_with_the_same_mean(launcher: Launcher, run: Run, then: Run) -> None:
+def test_another_code_resumes_with_the_same_mean(launcher, run, then):
     wholes, ends = zip(*launch(launcher, (3, 3))[run, then], strict=True)
     mean = torch.stack(wholes).mean(0)
     for workers in zip(*ends, strict=True):
@@ -100,7 +99,7 @@ def test_another_code_resumes_with_the_same_mean(launcher: Launcher, run: Run, t
         assert (torch.stack(workers) - mean).abs().max() < 0.08
 
 
-def train_in_chunks(chunk: int) -> Tensor:
+def train_in_chunks(chunk):
     """Return what a worker ends with whose messages have so many parameters."""
     with patch.dict(exchange.MESSAGE, gloo=chunk):
         model = DecentDP(nn.Linear(200, 200, bias=False), "exp", comm_dtype=torch.int8)
@@ -108,7 +107,7 @@ def train_in_chunks(chunk: int) -> Tensor:
 
 
 @pytest.mark.parametrize("n", [2, 3])  # pairs, and directed rounds
-def test_averages_do_not_depend_on_the_size_of_messages(launcher: Launcher, n: int) -> None:
+def test_averages_do_not_depend_on_the_size_of_messages(launcher, n):
     whole, chunks = (run_workers(launcher, n, train_in_chunks, chunk) for chunk in (2**18, BLOCK))
     assert all(torch.equal(a, b) for a, b in zip(whole, chunks, strict=True))
     assert not torch.equal(*whole[:2])

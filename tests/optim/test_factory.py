@@ -12,12 +12,12 @@ from decent.run.checkpoint_files import map_tensors
 from optim import AccumAdamW, PlainOptimizer, build_optimizer
 
 
-def toy() -> nn.Module:
+def toy():
     return nn.Sequential(nn.Embedding(5, 4), nn.LayerNorm(4), nn.Linear(4, 3))
 
 
 @pytest.mark.parametrize("name", ["adamw", "accumadamw"])
-def test_embedding_has_its_own_rate_and_decays_as_other_matrices(name: str) -> None:
+def test_embedding_has_its_own_rate_and_decays_as_other_matrices(name):
     module = toy()
     options = {"name": name, "weight_decay": 0.3, "embedding_lr_factor": 4.0, "embedding_beta2": 0.999}
     embedding, gain, gain_bias, weight, bias = module.parameters()
@@ -33,7 +33,7 @@ def test_embedding_has_its_own_rate_and_decays_as_other_matrices(name: str) -> N
 
 
 @pytest.mark.parametrize("compile", [True, False])
-def test_accumadamw_gets_the_values_of_the_configuration(compile: bool) -> None:
+def test_accumadamw_gets_the_values_of_the_configuration(compile):
     cfg = OptimConfig(name="accumadamw", betas=(0.8, 0.9), eps=1e-6, accum_steps=3, mean_of=2, nesterov=True)
     optimizer = build_optimizer(toy(), cfg, lr=0.1, compile=compile)
     assert isinstance(optimizer, AccumAdamW)
@@ -43,14 +43,14 @@ def test_accumadamw_gets_the_values_of_the_configuration(compile: bool) -> None:
         assert (group["mean_of"], group["nesterov"]) == (2, True)
 
 
-def test_adamw_is_torchs_fused_one() -> None:
+def test_adamw_is_torchs_fused_one():
     optimizer = build_optimizer(toy(), OptimConfig(name="adamw"), lr=0.1)
     assert type(optimizer) is torch.optim.AdamW
     for group in optimizer.param_groups:
         assert (group["lr"], group["betas"], group["eps"], group["fused"]) == (0.1, (0.9, 0.95), 1e-8, True)
 
 
-def test_each_name_has_an_optimizer_of_its_own() -> None:
+def test_each_name_has_an_optimizer_of_its_own():
     names = get_args(OptimizerName)
     assert OPTIMIZERS.keys() == set(names), "write each name of OptimizerName in config.py into OPTIMIZERS, below it"
     kinds = {type(build_optimizer(toy(), OptimConfig.model_validate({"name": name}), lr=0.1)) for name in names}
@@ -58,7 +58,7 @@ def test_each_name_has_an_optimizer_of_its_own() -> None:
 
 
 @pytest.mark.parametrize("name", get_args(OptimizerName))
-def test_optimizers_keep_as_many_states_as_their_table_says(name: str) -> None:
+def test_optimizers_keep_as_many_states_as_their_table_says(name):
     module = toy()
     optimizer = build_optimizer(module, OptimConfig.model_validate({"name": name}), lr=0.1)
     module(torch.tensor([1])).sum().backward()
@@ -72,7 +72,7 @@ def test_optimizers_keep_as_many_states_as_their_table_says(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", get_args(OptimizerName))
-def test_workers_can_average_the_momentum_of_our_optimizers(name: str) -> None:
+def test_workers_can_average_the_momentum_of_our_optimizers(name):
     module = toy()
     optimizer = build_optimizer(module, OptimConfig.model_validate({"name": name}), lr=0.1)
     shares_from = OPTIMIZERS[name].shares_from
@@ -84,7 +84,7 @@ def test_workers_can_average_the_momentum_of_our_optimizers(name: str) -> None:
         assert shapes == sorted(p.shape for p in module.parameters())
 
 
-def test_frozen_parameters_are_in_no_group() -> None:
+def test_frozen_parameters_are_in_no_group():
     module = toy()
     frozen = next(iter(module.parameters())).requires_grad_(False)
     optimizer = build_optimizer(module, OptimConfig(), lr=0.1)
@@ -92,7 +92,7 @@ def test_frozen_parameters_are_in_no_group() -> None:
 
 
 @pytest.mark.parametrize("name", ["accumadamw", "muon"])
-def test_a_loaded_state_follows_its_parameters_to_their_device(name: str) -> None:
+def test_a_loaded_state_follows_its_parameters_to_their_device(name):
     """Checkpoints are read on the CPU. Device "meta" stands for a GPU."""
     module = toy().to("meta")
     cfg = OptimConfig.model_validate({"name": name})
@@ -107,7 +107,7 @@ def test_a_loaded_state_follows_its_parameters_to_their_device(name: str) -> Non
 
 
 @pytest.mark.parametrize("name", get_args(OptimizerName))
-def test_a_model_without_vectors_can_be_trained(name: str) -> None:
+def test_a_model_without_vectors_can_be_trained(name):
     module = nn.Linear(2, 1, bias=False)
     optimizer = build_optimizer(module, OptimConfig.model_validate({"name": name}), lr=0.1)
     before = module.weight.detach().clone()

@@ -5,7 +5,6 @@ import math
 import pytest
 import torch
 from torch import nn
-from torch.optim import Optimizer
 
 from config import OPTIMIZERS, OptimConfig
 from optim import build_optimizer
@@ -13,7 +12,7 @@ from optim import build_optimizer
 OURS = [name for name, facts in OPTIMIZERS.items() if facts.shares_from < math.inf]
 
 
-def build(name: str) -> Optimizer:
+def build(name):
     torch.manual_seed(0)
     cfg = OptimConfig.model_validate({"name": name, "accum_steps": 2})
     return build_optimizer(nn.Linear(8, 8), cfg, lr=0.1, compile=False)
@@ -21,9 +20,7 @@ def build(name: str) -> Optimizer:
 
 @pytest.mark.parametrize("unscales", [True, False])
 @pytest.mark.parametrize("name", OURS)
-def test_infinite_gradients_move_nothing_and_nobody_waits(
-    name: str, unscales: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_infinite_gradients_move_nothing_and_nobody_waits(name, unscales, monkeypatch):
     scaled, plain, scaler = build(name), build(name), torch.amp.GradScaler("cpu", init_scale=2.0**10)
     scaler.scale(torch.zeros(()))
     for step in range(7):

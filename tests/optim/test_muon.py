@@ -5,7 +5,7 @@ import sys
 
 import pytest
 import torch
-from torch import Tensor, nn
+from torch import nn
 
 from config import ModelConfig, OptimConfig
 from model import GPT
@@ -15,7 +15,7 @@ from tests.launcher import ROOT
 
 
 @pytest.mark.parametrize("shape", [(4, 16), (16, 4), (8, 8), (3, 5, 7)])
-def test_singular_values_come_near_one(shape: tuple[int, ...]) -> None:
+def test_singular_values_come_near_one(shape):
     torch.manual_seed(0)
     m = torch.randn(shape, dtype=torch.float64)
     u, _, vt = torch.linalg.svd(m, full_matrices=False)
@@ -26,14 +26,14 @@ def test_singular_values_come_near_one(shape: tuple[int, ...]) -> None:
     assert values.max() < 1.3
 
 
-def test_rank_one_and_zero_matrices_stay_what_they_are() -> None:
+def test_rank_one_and_zero_matrices_stay_what_they_are():
     one = orthogonalize(torch.outer(torch.arange(1.0, 5), torch.arange(1.0, 4)))
     assert torch.linalg.matrix_rank(one, rtol=1e-3) == 1
     assert not orthogonalize(torch.zeros(3, 5)).any()
 
 
 @pytest.mark.parametrize("shape", [(4, 16), (16, 4), (8, 8)])
-def test_step_is_torchs_within_bfloat16(shape: tuple[int, int]) -> None:
+def test_step_is_torchs_within_bfloat16(shape):
     torch.manual_seed(0)
     ours, theirs = (nn.Parameter(torch.ones(shape)) for _ in range(2))
     a = Muon([{"params": [ours], "hidden": True}], lr=0.1)
@@ -46,8 +46,8 @@ def test_step_is_torchs_within_bfloat16(shape: tuple[int, int]) -> None:
     torch.testing.assert_close(ours, theirs, rtol=0, atol=0.02 * 0.1 * max(shape) ** 0.5)
 
 
-def test_three_matrices_in_one_move_apart() -> None:
-    def moved(grads: list[Tensor]) -> list[Tensor]:
+def test_three_matrices_in_one_move_apart():
+    def moved(grads):
         params = [nn.Parameter(torch.zeros_like(grad)) for grad in grads]
         for p, grad in zip(params, grads, strict=True):
             p.grad = grad
@@ -58,7 +58,7 @@ def test_three_matrices_in_one_move_apart() -> None:
     torch.testing.assert_close(moved([qkv])[0], torch.cat(moved(list(qkv.chunk(3)))))
 
 
-def test_all_but_hidden_matrices_take_adamws_steps() -> None:
+def test_all_but_hidden_matrices_take_adamws_steps():
     torch.manual_seed(0)
     gpt = GPT(ModelConfig(n_layers=1, n_heads=1, n_embd=8, vocab_size=10, bias=True), 4)
     twin = GPT(ModelConfig(n_layers=1, n_heads=1, n_embd=8, vocab_size=10, bias=True), 4)
@@ -79,20 +79,20 @@ def test_all_but_hidden_matrices_take_adamws_steps() -> None:
         assert not is_hidden or 0.3 < (p - q).norm() / q.norm() < 3  # updates of a like size
 
 
-def test_group_without_gradients_is_left_alone() -> None:
+def test_group_without_gradients_is_left_alone():
     p = nn.Parameter(torch.ones(2, 2))
     Muon([{"params": [p]}, {"params": [p.detach().clone()], "hidden": True}]).step()
     assert torch.equal(p, torch.ones(2, 2))
 
 
-def test_moments_to_average_are_there_before_the_first_step() -> None:
+def test_moments_to_average_are_there_before_the_first_step():
     """A loss scaler may skip this step, and on some workers only."""
     params = [nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(2, 2))]
     optimizer = Muon([{"params": params[:1]}, {"params": params[1:], "hidden": True}])
     assert [m.tolist() for m in optimizer.first_moments()] == [[0] * 3, [[0] * 2] * 2]
 
 
-def test_optimizer_does_without_torchs_compiler() -> None:
+def test_optimizer_does_without_torchs_compiler():
     """Importing it takes as long as importing torch, in every worker."""
     make = "AccumAdamW([torch.ones(1)]).zero_grad(); Muon([torch.ones(1)]).step()"
     code = f"import sys, torch; from optim import AccumAdamW, Muon; {make}; assert 'torch._dynamo' not in sys.modules"

@@ -10,7 +10,7 @@ from optim import lr_at
 
 
 @given(st.integers(0, 50), st.integers(1, 150), st.floats(1e-6, 1.0), st.floats(0, 1))
-def test_rate_is_a_ramp_and_then_half_a_cosine(warmup_steps: int, n_others: int, lr: float, least: float) -> None:
+def test_rate_is_a_ramp_and_then_half_a_cosine(warmup_steps, n_others, lr, least):
     schedule = LRSchedule(lr=lr, warmup_steps=warmup_steps, eta_min=lr * least)
     ramp = lr * np.arange(1, warmup_steps + 1) / warmup_steps
     cosine = lr * least + lr * (1 - least) * np.cos(np.pi / 2 * np.arange(1, n_others + 1) / n_others) ** 2
@@ -21,11 +21,11 @@ def test_rate_is_a_ramp_and_then_half_a_cosine(warmup_steps: int, n_others: int,
 
 
 @pytest.mark.parametrize("step", [-1, 100])
-def test_a_step_outside_the_run_is_an_error(step: int) -> None:
+def test_a_step_outside_the_run_is_an_error(step):
     with pytest.raises(ValueError, match=rf"step = {step} is not in \[0, 100\)"):
         lr_at(step, LRSchedule(warmup_steps=10), 100)
 
 
-def test_a_warmup_as_long_as_the_run_is_an_error() -> None:
+def test_a_warmup_as_long_as_the_run_is_an_error():
     with pytest.raises(ValueError, match="warmup_steps = 100 must be below n_steps = 100"):
         lr_at(0, LRSchedule(warmup_steps=100), 100)

@@ -1,8 +1,6 @@
 """scripts/evaluate.py against the definition of its numbers, with logits of `transformers`."""
 
 import math
-from collections.abc import Callable
-from pathlib import Path
 
 import numpy as np
 import pytest
@@ -17,7 +15,7 @@ from tests.models import CONTEXT, save_model
 
 
 @pytest.mark.parametrize(("n_tokens", "stride"), [(60, CONTEXT), (40, 5), (CONTEXT + 1, 1), (7, CONTEXT)])
-def test_loss_is_that_of_each_token_after_its_context(tmp_path: Path, n_tokens: int, stride: int) -> None:
+def test_loss_is_that_of_each_token_after_its_context(tmp_path, n_tokens, stride):
     save_model(tmp_path / "best_model.pth", vocab_size=50257)
     assert export_hf.main([str(tmp_path), str(tmp_path / "hf")]) == 0
     reference, tokens = AutoModelForCausalLM.from_pretrained(tmp_path / "hf"), np.arange(n_tokens, dtype=np.uint16) * 97
@@ -32,7 +30,7 @@ def test_loss_is_that_of_each_token_after_its_context(tmp_path: Path, n_tokens: 
     assert (nats, n_targets) == (pytest.approx(expected, rel=1e-5), n_tokens - 1)
 
 
-def test_model_without_knowledge_has_the_loss_of_chance(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_model_without_knowledge_has_the_loss_of_chance(tmp_path, capsys):
     save_model(tmp_path / "best_model.pth", vocab_size=50257)
     saved = torch.load(tmp_path / "best_model.pth", weights_only=True)
     torch.save({**saved, "model": {name: 0 * p for name, p in saved["model"].items()}}, tmp_path / "best_model.pth")
@@ -45,7 +43,7 @@ def test_model_without_knowledge_has_the_loss_of_chance(tmp_path: Path, capsys: 
         assert capsys.readouterr().out == f"{expected} in windows of 16 tokens; 3 tokens, 12 bytes\n"
 
 
-def test_overlapping_windows_need_no_last_positions(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_overlapping_windows_need_no_last_positions(tmp_path, capsys):
     """There distilgpt2 expects the end of a text, whatever its context is."""
     save_model(tmp_path / "best_model.pth", vocab_size=50257)
     saved = torch.load(tmp_path / "best_model.pth", weights_only=True)
@@ -57,7 +55,7 @@ def test_overlapping_windows_need_no_last_positions(tmp_path: Path, capsys: pyte
         assert said in capsys.readouterr().out
 
 
-def test_windows_may_be_those_of_another_model(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_windows_may_be_those_of_another_model(tmp_path, capsys):
     """A model is compared with one of a lower context_length in windows of the same length."""
     save_model(tmp_path / "best_model.pth", vocab_size=50257)
     (tmp_path / "a.jsonl").write_text('{"review": "The rain falls on the river and the mill."}\n' * 9)
@@ -83,9 +81,7 @@ def test_windows_may_be_those_of_another_model(tmp_path: Path, capsys: pytest.Ca
         ("a.txt", b"a", ["--device", "moon"], "cannot be put on moon: "),
     ],
 )
-def test_evaluation_names_a_mistake_in_one_line(
-    tmp_path: Path, refusal: Callable[..., str], name: str, content: bytes, options: list[str], message: str
-) -> None:
+def test_evaluation_names_a_mistake_in_one_line(tmp_path, refusal, name, content, options, message):
     save_model(tmp_path / "best_model.pth")
     (tmp_path / name).write_bytes(content)
     assert message in refusal(evaluate.main, tmp_path, tmp_path / name, *options)

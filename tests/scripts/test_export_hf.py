@@ -1,9 +1,6 @@
 """scripts/export_hf.py: other programs do with the folder what we do with the model."""
 
 import json
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any
 
 import pytest
 import torch.nn.functional as F
@@ -15,11 +12,11 @@ from scripts import export_hf
 from tests.models import save_model
 
 
-def test_other_programs_have_gpt2s_tokens_and_stop_in_time(tmp_path: Path) -> None:
+def test_other_programs_have_gpt2s_tokens_and_stop_in_time(tmp_path):
     """The 256 tokens that `pipeline` writes by default would not fit the context. llama.cpp calls this n_ctx."""
     save_model(tmp_path / "best_model.pth")
     assert export_hf.main([str(tmp_path), str(tmp_path / "new/hf")]) == 0
-    write: Any = pipeline("text-generation", str(tmp_path / "new/hf"))
+    write = pipeline("text-generation", str(tmp_path / "new/hf"))
     assert write("My fellow")[0]["generated_text"].startswith("My fellow")
     text = "Hello,  world's 3rd\n\n naïve \u65e5\u672c\u8a9e \U0001f600<|endoftext|>x"
     ids = gpt2_encoding().encode(text, allowed_special="all")
@@ -35,13 +32,7 @@ def test_other_programs_have_gpt2s_tokens_and_stop_in_time(tmp_path: Path) -> No
         ("torch.nn.LayerNorm", lambda norm, x: F.rms_norm(x, x.shape[-1:], norm.weight)),
     ],
 )
-def test_model_that_is_no_gpt2_is_not_exported(
-    tmp_path: Path,
-    monkeypatch: pytest.MonkeyPatch,
-    refusal: Callable[..., str],
-    layer: str,
-    forward: Callable[..., Any],
-) -> None:
+def test_model_that_is_no_gpt2_is_not_exported(tmp_path, monkeypatch, refusal, layer, forward):
     """Also if only model.py says so, and no key."""
     save_model(tmp_path / "best_model.pth")
     monkeypatch.setattr(f"{layer}.forward", forward)
@@ -49,7 +40,7 @@ def test_model_that_is_no_gpt2_is_not_exported(
     assert [path.name for path in tmp_path.iterdir()] == ["best_model.pth"]
 
 
-def test_folder_with_files_is_left_alone(tmp_path: Path, refusal: Callable[..., str]) -> None:
+def test_folder_with_files_is_left_alone(tmp_path, refusal):
     save_model(tmp_path / "best_model.pth")
     assert f"{tmp_path}: holds files already; give a new folder" in refusal(export_hf.main, tmp_path, tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["best_model.pth"]

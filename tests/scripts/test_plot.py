@@ -1,14 +1,12 @@
 """scripts/plot.py: labels, notes and curves of runs, as they stand in the figure."""
 
 import json
-from collections.abc import Callable
 from math import nan
 from pathlib import Path
 from xml.etree import ElementTree
 
 import numpy as np
 import pytest
-from matplotlib.figure import Figure
 
 from config import load_config
 from scripts import plot
@@ -16,7 +14,7 @@ from scripts import plot
 CONFIG = Path(__file__).resolve().parents[2] / "config/quickstart.toml"
 
 
-def write_run(directory: Path, *overrides: str, losses: tuple[float, ...] = (6, 5, 4)) -> Path:
+def write_run(directory, *overrides, losses=(6, 5, 4)):
     """Write the files of a run of 30 steps that had these losses after step 10, 20 and so on."""
     directory.mkdir()
     method = ["train.optim.name=accumadamw", "train.lr_schedule.lr=1e-3"]
@@ -30,16 +28,16 @@ def write_run(directory: Path, *overrides: str, losses: tuple[float, ...] = (6, 
     return directory
 
 
-def legend(fig: Figure) -> list[str]:
+def legend(fig):
     return [text.get_text().replace("\n", " ") for text in fig.legends[0].get_texts()]
 
 
-def curves(fig: Figure, panel: int = 0) -> list[list[list[float]]]:
+def curves(fig, panel=0):
     """Return the points (x, y) of each line."""
     return [np.asarray(line.get_xydata()).tolist() for line in fig.axes[panel].lines]
 
 
-def test_single_run_shows_both_losses_and_its_method(tmp_path: Path) -> None:
+def test_single_run_shows_both_losses_and_its_method(tmp_path):
     fig = plot.draw([plot.read_run(write_run(tmp_path / "mine"))])
     assert curves(fig) == [[[10, 6], [20, 5], [30, 4]], [[10, 5], [20, 4], [30, 3]]]
     assert legend(fig) == [f"{tmp_path.name}/mine, exp, accumadamw: 4.000", "training loss"]
@@ -61,12 +59,12 @@ def test_single_run_shows_both_losses_and_its_method(tmp_path: Path) -> None:
         (["log.eval_steps=7", "init_from=log/a", "train.topology=ring"], ["exp", "exp, init_from=log/a", "ring"]),
     ],
 )
-def test_labels_hold_what_differs(tmp_path: Path, settings: list[str], labels: list[str]) -> None:
+def test_labels_hold_what_differs(tmp_path, settings, labels):
     runs = [plot.read_run(write_run(tmp_path / f"{i}", setting)) for i, setting in enumerate(settings)]
     assert plot.label_runs(runs) == [f"{tmp_path.name}/{i}, {label}" for i, label in enumerate(labels)]
 
 
-def test_unfinished_runs_are_drawn_with_a_note(tmp_path: Path) -> None:
+def test_unfinished_runs_are_drawn_with_a_note(tmp_path):
     notes = {
         "no evaluation yet": (),
         "6.000 at step 10, one evaluation": (6,),
@@ -85,18 +83,18 @@ def test_unfinished_runs_are_drawn_with_a_note(tmp_path: Path) -> None:
     ("x", "label", "first"),
     [("step", "Step", 10), ("tokens", "Tokens (millions)", 0.04096), ("time", "Training time (min)", 1)],
 )
-def test_x_axis_has_a_unit(tmp_path: Path, x: str, label: str, first: float) -> None:
+def test_x_axis_has_a_unit(tmp_path, x, label, first):
     fig = plot.draw([plot.read_run(write_run(tmp_path / "a"))], x)
     assert fig.get_supxlabel() == label
     assert curves(fig)[0][0] == [first, 6]
 
 
-def test_smoothing_averages_neighbours_but_keeps_the_start(tmp_path: Path) -> None:
+def test_smoothing_averages_neighbours_but_keeps_the_start(tmp_path):
     fig = plot.draw([plot.read_run(write_run(tmp_path / "a", losses=(9, 6, 6, 3)))], neighbours=1)
     assert [y for _, y in curves(fig)[0]] == [9, 7, 5, 4.5]
 
 
-def test_legend_of_eight_runs_covers_no_data(tmp_path: Path) -> None:
+def test_legend_of_eight_runs_covers_no_data(tmp_path):
     settings = [(f"train.topology={name}", f"train.seed={i}") for name in ("exp", "ring") for i in range(4)]
     fig = plot.draw([plot.read_run(write_run(tmp_path / f"{i}", *pair)) for i, pair in enumerate(settings)])
     fig.draw_without_rendering()
@@ -106,7 +104,7 @@ def test_legend_of_eight_runs_covers_no_data(tmp_path: Path) -> None:
     assert box.x1 < fig.bbox.x1
 
 
-def test_image_goes_into_the_run_of_a_file(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_image_goes_into_the_run_of_a_file(tmp_path, capsys):
     run = write_run(tmp_path / "a")
     with open(run / "metrics.jsonl", "a") as file:
         file.write('{"step": 4')  # a line that is being written
@@ -127,7 +125,7 @@ NAMES = {  # of run directories, and as they are drawn
 }
 
 
-def test_names_are_drawn_as_written(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_names_are_drawn_as_written(tmp_path, capsys):
     (tmp_path / "log").mkdir()
     runs = [str(write_run(tmp_path / "log" / name)) for name in NAMES]
     for ending in ("png", "svg"):
@@ -139,18 +137,18 @@ def test_names_are_drawn_as_written(tmp_path: Path, capsys: pytest.CaptureFixtur
 
 
 @pytest.mark.parametrize("out", ["new/folder/a", "a.PNG"])
-def test_printed_path_is_the_file(tmp_path: Path, capsys: pytest.CaptureFixture[str], out: str) -> None:
+def test_printed_path_is_the_file(tmp_path, capsys, out):
     assert plot.main([str(write_run(tmp_path / "run")), "--out", str(tmp_path / out)]) == 0
     assert Path(capsys.readouterr().out.removesuffix("\n")).stat().st_size > 10_000
 
 
 @pytest.mark.parametrize(("out", "reason"), [("a.foo", "'foo' is not supported (supported"), (".", "is a folder")])
-def test_image_without_a_format_is_one_line(tmp_path: Path, refusal: Callable[..., str], out: str, reason: str) -> None:
+def test_image_without_a_format_is_one_line(tmp_path, refusal, out, reason):
     assert reason in refusal(plot.main, write_run(tmp_path / "run"), "--out", tmp_path / out)
 
 
 @pytest.mark.parametrize(("name", "content"), [("config.toml", "[train\n"), ("metrics.jsonl", "{\n")])
-def test_broken_file_is_one_line(tmp_path: Path, refusal: Callable[..., str], name: str, content: str) -> None:
+def test_broken_file_is_one_line(tmp_path, refusal, name, content):
     run = write_run(tmp_path / "a")
     (run / name).write_text(content)
     assert refusal(plot.main, run).startswith(f"plot.py: {run}")

@@ -1,8 +1,5 @@
 """scripts/predict.py: its table, its conclusion, and one line for each mistake."""
 
-from collections.abc import Callable
-from pathlib import Path
-
 import pytest
 
 from config import load_config
@@ -16,7 +13,7 @@ MEASURED = hardware.Hardware(
 )
 
 
-def test_table_begins_with_the_best_method(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_table_begins_with_the_best_method(tmp_path, capsys):
     lines = [f"{key} = {value}" for key, value in MEASURED.model_dump(exclude_none=True).items()]
     (tmp_path / "cluster.toml").write_text("\n".join(lines))
     options = ["--from", str(tmp_path / "cluster.toml"), "--out", str(tmp_path / "a.png")]
@@ -36,7 +33,7 @@ def test_table_begins_with_the_best_method(tmp_path: Path, capsys: pytest.Captur
     assert (tmp_path / "a.png").stat().st_size > 10_000
 
 
-def test_each_gpu_has_its_usual_share_of_the_peak() -> None:
+def test_each_gpu_has_its_usual_share_of_the_peak():
     shares = {gpu: hardware.assume_hardware(gpu, None).flops_per_s / hardware.GPUS[gpu].flops for gpu in hardware.GPUS}
     assert (shares["A100"], shares["H100"]) == pytest.approx((0.47, 0.33))
 
@@ -55,7 +52,7 @@ def test_each_gpu_has_its_usual_share_of_the_peak() -> None:
         ("--nodes 4 train.nodes=4", "unknown key train.nodes"),
     ],
 )
-def test_mistake_is_one_line(refusal: Callable[..., str], arguments: str, message: str) -> None:
+def test_mistake_is_one_line(refusal, arguments, message):
     assert message in refusal(predict.main, CONFIG, *arguments.split())
 
 
@@ -68,13 +65,13 @@ def test_mistake_is_one_line(refusal: Callable[..., str], arguments: str, messag
         ("train.optim.name=muon", 21.6),  # hidden matrices, 0.68 of the parameters, have one moment
     ],
 )
-def test_memory_of_gpt2_is_what_its_graph_needs(change: str, gigabytes: float) -> None:
+def test_memory_of_gpt2_is_what_its_graph_needs(change, gigabytes):
     cfg = load_config(CONFIG, [change])
     _, work = hardware.plan_work(cfg, MEASURED, 4, 4)
     assert hardware.memory_bytes(cfg, Method(1, 1, "exp"), work, rows=30) / 1e9 == pytest.approx(gigabytes, abs=0.1)
 
 
-def test_gpu_takes_as_many_sequences_as_fit(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_gpu_takes_as_many_sequences_as_fit(tmp_path, capsys):
     """All 120 would need 71 GB. A run does not fit only if one sequence does not."""
     arguments = [str(ROOT / "config/gpt2-small.toml"), *"--nodes 1 --gpus 4 --out".split(), str(tmp_path / "a.png")]
     assert predict.main(arguments) == 0

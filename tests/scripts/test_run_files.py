@@ -2,9 +2,6 @@
 
 import json
 import re
-from pathlib import Path
-
-import pytest
 
 from config import load_config
 from scripts.run_files import read_run
@@ -12,7 +9,7 @@ from tests.launcher import ROOT
 from tests.models import save_model
 
 
-def test_tokens_of_a_changed_batch_are_kept(tmp_path: Path) -> None:
+def test_tokens_of_a_changed_batch_are_kept(tmp_path):
     """Older runs have no "tokens" in their first lines: there the configuration gives them."""
     (tmp_path / "config.toml").write_text(
         load_config(ROOT / "config/quickstart.toml", ["train.global_batch_size=32"]).to_toml()
@@ -22,9 +19,7 @@ def test_tokens_of_a_changed_batch_are_kept(tmp_path: Path) -> None:
     assert [e["tokens"] for e in read_run(tmp_path).evaluations] == [10 * 32 * 128, 999]
 
 
-def test_code_of_the_page_lets_a_model_write(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_code_of_the_page_lets_a_model_write(tmp_path, monkeypatch, capsys):
     (tmp_path / "log/run").mkdir(parents=True)
     save_model(tmp_path / "log/run/best_model.pth", vocab_size=50257)
     monkeypatch.chdir(tmp_path)

@@ -1,9 +1,5 @@
 """scripts/sample.py on a small untrained model."""
 
-from collections.abc import Callable
-from pathlib import Path
-from typing import Any
-
 import pytest
 import torch
 
@@ -12,7 +8,7 @@ from scripts import sample
 from tests.models import save_model
 
 
-def test_seed_determines_the_continuation_of_the_prompt(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_seed_determines_the_continuation_of_the_prompt(tmp_path, capsys):
     save_model(tmp_path / "best_model.pth")
     outputs = []
     for n_samples in ("1", "2"):
@@ -34,9 +30,7 @@ def test_seed_determines_the_continuation_of_the_prompt(tmp_path: Path, capsys: 
         ([], " rains<|endoftext|> again", 0, " rains<|endoftext|> again"),
     ],
 )
-def test_text_has_whole_letters_and_its_end(
-    tmp_path: Path, capsys: Any, monkeypatch: pytest.MonkeyPatch, options: list[str], text: str, n_more: int, said: str
-) -> None:
+def test_text_has_whole_letters_and_its_end(tmp_path, capsys, monkeypatch, options, text, n_more, said):
     save_model(tmp_path / "best_model.pth")
     ids = gpt2_encoding().encode(text, allowed_special="all")
     monkeypatch.setattr("model.GPT.generate", lambda *_, **__: map(torch.tensor, ids + ids[:n_more]))
@@ -52,5 +46,5 @@ def test_text_has_whole_letters_and_its_end(
         (["log/run", "--num-samples", 0], "--num-samples 0"),
     ],
 )
-def test_mistake_is_one_line(refusal: Callable[..., str], arguments: list[object], message: str) -> None:
+def test_mistake_is_one_line(refusal, arguments, message):
     assert message in refusal(sample.main, *arguments)

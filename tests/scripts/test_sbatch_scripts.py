@@ -34,7 +34,7 @@ JOB = {  # of 4 nodes x 4 GPUs
 }
 
 
-def sbatch(place: Path, *arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
+def sbatch(place, *arguments, **variables):
     """Run a script as SLURM does: as a copy in a spool folder."""
     for name, text in FAKES.items():
         (place / name).write_text(f"#!/usr/bin/env bash\n{text}")
@@ -45,8 +45,8 @@ def sbatch(place: Path, *arguments: str, **variables: str) -> subprocess.Complet
     return subprocess.run(command, env=env, cwd=place, capture_output=True, text=True, timeout=20)
 
 
-def test_twins_ask_for_the_same_four_nodes() -> None:
-    def options(name: str) -> list[str]:
+def test_twins_ask_for_the_same_four_nodes():
+    def options(name):
         """SLURM reads them up to the first command."""
         lines = itertools.takewhile(lambda line: line.startswith("#"), (SCRIPTS / name).read_text().splitlines())
         return [line for line in lines if line.startswith("#SBATCH ") and "job-name" not in line]
@@ -64,7 +64,7 @@ def test_twins_ask_for_the_same_four_nodes() -> None:
         ({"SLURM_GPUS_PER_NODE": "0"}, "4", 8),  # --gres asks in its place
     ],
 )
-def test_each_gpu_gets_a_worker_and_its_cores(tmp_path: Path, variables, threads: str, n_workers: int) -> None:
+def test_each_gpu_gets_a_worker_and_its_cores(tmp_path, variables, threads, n_workers):
     arguments = ["my configs/a.toml", "train.optim.betas=[0.9, 0.95]", "log_dir=*", 'dataset="x"']
     run = sbatch(tmp_path, "torchrun", *arguments, **variables)
     assert (run.returncode, run.stderr) == (0, "")
@@ -90,7 +90,7 @@ def test_each_gpu_gets_a_worker_and_its_cores(tmp_path: Path, variables, threads
         ("told-by-slurm", {"JOB_STATE": "COMPLETING,None"}, False),
     ],
 )
-def test_only_a_run_that_shall_go_on_is_requeued(tmp_path: Path, torchrun: str, variables, is_requeued: bool) -> None:
+def test_only_a_run_that_shall_go_on_is_requeued(tmp_path, torchrun, variables, is_requeued):
     assert sbatch(tmp_path, torchrun, "config/a.toml", **variables).returncode == int(variables.get("EXIT_CODE", 0))
     assert (tmp_path / "requeued").exists() == is_requeued
 
@@ -103,7 +103,7 @@ def test_only_a_run_that_shall_go_on_is_requeued(tmp_path: Path, torchrun: str, 
         (["torchrun", "config/a.toml"], ""),  # started by bash, not by sbatch
     ],
 )
-def test_invalid_start_gives_one_line_of_usage(tmp_path: Path, arguments: list[str], job_id: str) -> None:
+def test_invalid_start_gives_one_line_of_usage(tmp_path, arguments, job_id):
     run = sbatch(tmp_path, *arguments, SLURM_JOB_ID=job_id)
     assert (run.returncode, run.stderr.count("\n"), run.stderr[:14]) == (2, 1, "usage: sbatch ")
     assert not (tmp_path / "words").exists()

@@ -1,6 +1,5 @@
 """scripts/topology.py: hulls and links in the figure are the groups and the traffic of a topology."""
 
-from collections.abc import Callable
 from pathlib import Path
 
 import numpy as np
@@ -12,7 +11,7 @@ from scripts import topology as script
 
 
 @pytest.mark.parametrize("name", script.NAMES)
-def test_each_hull_holds_one_group(name: str) -> None:
+def test_each_hull_holds_one_group(name):
     topology = build_topology(name, 16, 4)
     for step, ax in enumerate(script.draw([topology]).axes):
         workers = np.asarray(ax.lines[-1].get_xydata())
@@ -21,7 +20,7 @@ def test_each_hull_holds_one_group(name: str) -> None:
         assert held == {topology.group(step, rank) for rank in range(16)}
 
 
-def test_red_lines_are_what_crosses_between_nodes() -> None:
+def test_red_lines_are_what_crosses_between_nodes():
     for ax, expected in zip(
         script.draw([build_topology("alternating-exp-ring", 8, 2), build_topology("complete", 6, 2)]).axes,
         [{(4, 6), (5, 7)}, {(0, 2), (1, 3)}, {(2, 6), (3, 7)}, {(0, 4), (1, 5)}, {(1, 2), (3, 4), (0, 5)}],
@@ -32,7 +31,7 @@ def test_red_lines_are_what_crosses_between_nodes() -> None:
         assert {tuple(sorted(pair.tolist())) for pair in ends} == expected
 
 
-def test_distance_to_the_mean() -> None:
+def test_distance_to_the_mean():
     """Pairs at distance 1, 2, 4 reach it in three steps. In a ring each step averages neighbouring pairs, which leaves
     cos(2 pi / n) of their slowest difference."""
     assert script.distances(build_topology("exp", 8, 1)) == pytest.approx([1, 1, 1, 0], abs=1e-9)
@@ -40,7 +39,7 @@ def test_distance_to_the_mean() -> None:
     assert script.distances(build_topology("ring", 6, 1))[:5] == pytest.approx([1, 1, 1 / 2, 1 / 4, 1 / 8])
 
 
-def test_all_topologies_that_fit_are_compared(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_all_topologies_that_fit_are_compared(tmp_path, capsys):
     assert script.main(["--nodes", "3", "--gpus", "2", "--out", str(tmp_path / "a.svg")]) == 0
     *lines, image = capsys.readouterr().out.splitlines()
     assert {line.split(":")[0] for line in lines} == {*script.NAMES} - {"alternating-exp-ring"}
@@ -48,5 +47,5 @@ def test_all_topologies_that_fit_are_compared(tmp_path: Path, capsys: pytest.Cap
     assert ">distance to the mean</text>" in Path(image).read_text()
 
 
-def test_topology_that_does_not_fit_is_one_line(refusal: Callable[..., str]) -> None:
+def test_topology_that_does_not_fit_is_one_line(refusal):
     assert 'use "exp", "ring" or "complete"' in refusal(script.main, "alternating-exp-ring", "--nodes", 3)

@@ -3,16 +3,14 @@
 import ctypes
 import glob
 import os
-from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
 
 import pytest
 import torch
 
 from decent.ranks.driver import explain_old_driver
 from scripts.run_files import load_gpt
-from tests.launcher import ROOT, Launcher
+from tests.launcher import ROOT
 from tests.models import save_model
 from tests.test_train import assert_refused
 
@@ -20,16 +18,16 @@ VERSION = torch.__version__.partition("+")[0]
 PIP = f"pip install torch=={VERSION}+cu126 --index-url https://download.pytorch.org/whl/cu126"
 
 
-def pretend(version: int = 12040, device: str = os.devnull) -> None:
+def pretend(version=12040, device=os.devnull):
     """Let this process find a device, a driver of this version, and a torch that has been built for CUDA 13.0."""
     driver = SimpleNamespace(cuDriverGetVersion=lambda found: setattr(found._obj, "value", version))
-    changes: list[tuple[Any, str, Any]] = [(torch.version, "cuda", "13.0"), (ctypes, "CDLL", lambda _: driver)]
+    changes = [(torch.version, "cuda", "13.0"), (ctypes, "CDLL", lambda _: driver)]
     for module, name, value in [*changes, (glob, "glob", lambda _: [device])]:
         setattr(module, name, value)
 
 
 @pytest.fixture
-def pretends(monkeypatch: pytest.MonkeyPatch) -> None:
+def pretends(monkeypatch):
     """Undoes `pretend` after the test."""
     for module, name in ((torch.version, "cuda"), (ctypes, "CDLL"), (glob, "glob")):
         monkeypatch.setattr(module, name, getattr(module, name))
@@ -48,9 +46,7 @@ def pretends(monkeypatch: pytest.MonkeyPatch) -> None:
         (12040, os.devnull, "-1", []),
     ],
 )
-def test_old_driver_is_explained_where_a_gpu_could_be_used(
-    version: int, device: str, visible: str | None, parts: list[str]
-) -> None:
+def test_old_driver_is_explained_where_a_gpu_could_be_used(version, device, visible, parts):
     pretend(version, device)
     said = explain_old_driver(visible)
     assert bool(said) == bool(parts)
@@ -58,9 +54,7 @@ def test_old_driver_is_explained_where_a_gpu_could_be_used(
 
 
 @pytest.mark.usefixtures("pretends")
-def test_script_that_takes_the_processors_says_why(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
+def test_script_that_takes_the_processors_says_why(tmp_path, monkeypatch, capsys):
     pretend()
     save_model(tmp_path / "model.pth")
     for visible in ("0", ""):
@@ -74,14 +68,14 @@ FIRST = f"sys.path.insert(0, {str(ROOT)!r})\nfrom tests.decent.ranks.test_driver
 
 @pytest.mark.dist
 @pytest.mark.parametrize("old", ["True", "os.environ['RANK'] == '1'"], ids=["all nodes", "one of two"])
-def test_old_driver_ends_all_ranks(launcher: Launcher, old: str) -> None:
+def test_old_driver_ends_all_ranks(launcher, old):
     gpu = "torch.cuda.is_available, torch.cuda.device_count = lambda: True, lambda: 1"
     first = f"{FIRST}if {old}:\n    pretend()\nelse:\n    {gpu}"
     run = launcher.run(n=2, nodes=2, first=first, env={"CUDA_VISIBLE_DEVICES": "0"}, timeout_s=30)
     assert_refused(run, "CUDA 12.4", PIP)
 
 
-def test_old_driver_ends_an_own_loop_unless_the_gpus_are_hidden(launcher: Launcher, tmp_path: Path) -> None:
+def test_old_driver_ends_an_own_loop_unless_the_gpus_are_hidden(launcher, tmp_path):
     own = tmp_path / "own.py"
     own.write_text("from decent import World\nwith World.from_env().connected():\n    pass")
     for visible, code in (("0", 2), ("", 0)):

@@ -1,10 +1,8 @@
 """Nodes that find each other. Each rank is a thread here; tests/test_two_machines.py has real nodes."""
 
 import time
-from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
-from typing import Any
 
 import pytest
 import torch
@@ -15,7 +13,7 @@ from decent.ranks import network
 from decent.ranks.rendezvous import _ask_all
 
 
-def on_two_nodes(function: Callable[[network.AskAll, int], Any]) -> list[Any]:
+def on_two_nodes(function):
     """Return what a function returns on rank 0 and on rank 1, each of which is a node of its own."""
     store = dist.HashStore()
     worlds = [World(rank, 2, 0, 1, torch.device("cpu")) for rank in range(2)]
@@ -23,28 +21,28 @@ def on_two_nodes(function: Callable[[network.AskAll, int], Any]) -> list[Any]:
         return list(threads.map(lambda world: function(partial(_ask_all, world, store), world.rank), worlds))
 
 
-def test_node_of_the_store_listens_where_others_have_found_it(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_node_of_the_store_listens_where_others_have_found_it(monkeypatch):
     """Its name leads to its loopback interface, as on Debian; the other node knows it by its address."""
     monkeypatch.setattr(network, "interfaces", lambda: {"lo": "127.0.0.1", "eth0": "10.0.0.1", "eth1": "10.0.0.2"})
     monkeypatch.setattr(network, "_find_failures", lambda ask_all, address: [])
     monkeypatch.setattr(network, "own_address", {"desk1": "127.0.0.1", "10.0.0.1": "10.0.0.2"}.__getitem__)
     monkeypatch.setattr("socket.gethostbyname", {"desk1": "127.0.1.1", "10.0.0.1": "10.0.0.1"}.__getitem__)
 
-    def choose(ask_all: network.AskAll, rank: int) -> str:
+    def choose(ask_all, rank):
         return network.choose_interface(ask_all, ["desk1", "10.0.0.1"][rank], None, leads=True)
 
     assert on_two_nodes(choose) == ["eth0", "eth1"]
 
 
-def test_nodes_on_one_machine_leave_the_choice_to_gloo() -> None:
+def test_nodes_on_one_machine_leave_the_choice_to_gloo():
     assert on_two_nodes(lambda ask_all, _: network.choose_interface(ask_all, "127.0.0.1", None, leads=True)) == [""] * 2
 
 
-def test_all_nodes_say_which_one_is_not_reached(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_all_nodes_say_which_one_is_not_reached(monkeypatch):
     unreachable = "255.255.255.255"  # which the system refuses to try
     monkeypatch.setattr(network, "interfaces", lambda: {"lo": "127.0.0.1", "wlan0": unreachable})
 
-    def connect(ask_all: network.AskAll, rank: int) -> str:
+    def connect(ask_all, rank):
         with pytest.raises(PeerError) as caught:
             network.choose_interface(ask_all, "127.0.0.1", ["lo", "wlan0"][rank], leads=True)
         return str(caught.value)
@@ -55,7 +53,7 @@ def test_all_nodes_say_which_one_is_not_reached(monkeypatch: pytest.MonkeyPatch)
     assert "open all TCP ports between the nodes, or set GLOO_SOCKET_IFNAME" in first
 
 
-def test_long_wait_names_the_place(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
+def test_long_wait_names_the_place(monkeypatch, capsys):
     monkeypatch.setattr(network, "SILENCE_S", 0.01)
     said = ""
     with network.explained("127.0.0.1", "9"):  # where nobody listens

@@ -1,7 +1,6 @@
 """decent/run/files.py: a file, or a line, is written whole or not at all."""
 
 import resource
-from pathlib import Path
 
 import pytest
 
@@ -9,7 +8,7 @@ from decent.run.files import append_line, new_file
 
 
 @pytest.mark.parametrize("error", [RuntimeError, KeyboardInterrupt])
-def test_an_interrupted_writer_leaves_the_older_file(tmp_path: Path, error: type[BaseException]) -> None:
+def test_an_interrupted_writer_leaves_the_older_file(tmp_path, error):
     path = tmp_path / "train.bin"
     path.write_bytes(b"older")
     with pytest.raises(error), new_file(path) as file:  # noqa: PT012
@@ -24,7 +23,7 @@ def test_an_interrupted_writer_leaves_the_older_file(tmp_path: Path, error: type
     assert path.stat().st_mode == (tmp_path / "plain").stat().st_mode
 
 
-def test_metrics_line_is_written_whole_or_not_at_all(tmp_path: Path) -> None:
+def test_metrics_line_is_written_whole_or_not_at_all(tmp_path):
     """Under a limit of the file's size a write stops in the middle of a line, as it does on a full disk."""
     path = tmp_path / "metrics.jsonl"
     append_line(path, "a" * 50)

@@ -20,5 +20,5 @@ from decent.run.gpus import peak_flops
         ("NVIDIA A100-SXM4-40GB MIG 1g.5gb", None),
     ],
 )
-def test_peak_is_that_of_the_whole_name(gpu: str, tera: int | None) -> None:
+def test_peak_is_that_of_the_whole_name(gpu, tera):
     assert peak_flops(gpu) == (tera and tera * 1e12)

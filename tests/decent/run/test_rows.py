@@ -10,11 +10,11 @@ from decent.run import rows
 
 
 @pytest.mark.parametrize(("estimate", "tried"), [(90, [30, 15]), (14, [10]), (0, [])])
-def test_no_number_is_tried_twice(monkeypatch: pytest.MonkeyPatch, estimate: int, tried: list[int]) -> None:
+def test_no_number_is_tried_twice(monkeypatch, estimate, tried):
     monkeypatch.setattr(torch.compiler, "reset", lambda: None)
-    seen: list[int] = []
+    seen = []
 
-    def run_pass(n: int) -> None:
+    def run_pass(n):
         seen.append(n)
         if n > 25:
             raise torch.OutOfMemoryError

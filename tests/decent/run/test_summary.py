@@ -11,9 +11,9 @@ from decent.run.summary import warn_of_shared_cards
     ("topology", "island_size", "copies"),
     [("exp", 1, 4), ("exp", 2, 2), ("exp", 4, None), ("ring", 1, 2), ("alternating-exp-ring", 1, None)],
 )
-def test_islands_are_advised_where_workers_share_a_card(topology: str, island_size: int, copies: int | None) -> None:
+def test_islands_are_advised_where_workers_share_a_card(topology, island_size, copies):
     overrides = [f"train.topology={topology}", f"train.island_size={island_size}"]
-    messages: list[str] = []
+    messages = []
     sink = logger.add(messages.append, format="{message}")
     warn_of_shared_cards(16, 4, load_config("config/decent-gpt2-small.toml", overrides))
     logger.remove(sink)

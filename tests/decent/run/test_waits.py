@@ -6,7 +6,6 @@ import pty
 import struct
 import termios
 import time
-from collections.abc import Iterator
 
 import pytest
 from loguru import logger
@@ -15,15 +14,15 @@ from decent.run import waits
 
 
 @pytest.fixture
-def said() -> Iterator[list[str]]:
+def said():
     """Collects what is logged."""
-    lines: list[str] = []
+    lines = []
     sink = logger.add(lambda line: lines.append(line.rstrip("\n")), format="{message}")
     yield lines
     logger.remove(sink)
 
 
-def test_only_what_lasts_is_announced(said: list[str], monkeypatch: pytest.MonkeyPatch) -> None:
+def test_only_what_lasts_is_announced(said, monkeypatch):
     monkeypatch.setattr(waits, "PATIENCE_S", 0.5)
     for what in ("short", "long", "last"):
         waits.announce(what)
@@ -34,9 +33,7 @@ def test_only_what_lasts_is_announced(said: list[str], monkeypatch: pytest.Monke
 
 
 @pytest.mark.parametrize(("batch_s", "line"), [(10, ["Evaluating takes about 16 min"]), (0.1, [])])
-def test_one_line_says_how_long_an_evaluation_takes(
-    said: list[str], monkeypatch: pytest.MonkeyPatch, batch_s: float, line: list[str]
-) -> None:
+def test_one_line_says_how_long_an_evaluation_takes(said, monkeypatch, batch_s, line):
     """The first batch, which takes ten times as long as the others, does not count."""
     times_s = iter([0, 0, *(batch_s * (10 + i) for i in range(100))])
     monkeypatch.setattr(time, "monotonic", lambda: next(times_s))
@@ -45,7 +42,7 @@ def test_one_line_says_how_long_an_evaluation_takes(
 
 
 @pytest.mark.parametrize("columns", [0, 80])
-def test_terminal_with_a_size_shows_a_bar(monkeypatch: pytest.MonkeyPatch, columns: int) -> None:
+def test_terminal_with_a_size_shows_a_bar(monkeypatch, columns):
     monkeypatch.setattr(waits, "PATIENCE_S", 0)
     ours, theirs = pty.openpty()
     fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
