@@ -34,18 +34,22 @@ def test_windows_of_a_function_are_trained_on_and_resumed(launcher, tmp_path):
     assert_equal(saved_states(resumed), saved_states(whole))
 
 
+def test_other_windows_are_another_corpus(monkeypatch):
+    before = Sums(2, seed=1).identity
+    assert Sums(2, seed=2).identity == before
+    monkeypatch.setattr(Sums, "make_windows", lambda _, split, numbers: np.stack([numbers % 10] * 3, axis=1))
+    assert Sums(2, seed=1).identity != before
+
+
 @pytest.mark.parametrize(
     ("windows", "message"),
     [
-        ([[1, 2]], r"^Broken/val: make_windows must return \(1, 3\) ids, from 0 on; it returns \(1, 2\), from 0 on$"),
+        ([[1, 2]], r"^Sums/val: make_windows must return \(1, 3\) ids, from 0 on; it returns \(1, 2\), from 0 on$"),
         ([[1, 2, -1]], r"it returns \(1, 3\), from -1 on"),
-        ([[1, 2, 10]], "Broken/val: holds token id 10, but model.vocab_size = 10 ends at 9"),
+        ([[1, 2, 10]], "Sums/val: holds token id 10, but model.vocab_size = 10 ends at 9"),
     ],
 )
-def test_windows_that_cannot_be_trained_on_are_refused(windows, message):
-    class Broken(WindowDataset):
-        def make_windows(self, split, numbers):
-            return np.array(windows)
-
+def test_windows_that_cannot_be_trained_on_are_refused(monkeypatch, windows, message):
+    monkeypatch.setattr(Sums, "make_windows", lambda *_: np.array(windows))
     with pytest.raises(TokenError, match=message):
-        Broken(2, seed=1, vocab_size=10).windows("val", 0, slice(1), 8)
+        Sums(2, seed=1, vocab_size=10).windows("val", 0, slice(1), 8)
