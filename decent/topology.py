@@ -147,8 +147,8 @@ def build_topology(
     is ring where exp would send in one direction: unequal workers would mix slowly.
     Raises a ValueError if there is no such topology, or it does not fit the world.
     """
-    if name not in (None, *_ROUNDS):
-        raise ValueError(f'train.topology = "{name}" is not one of {", ".join(_ROUNDS)}')
+    if name not in (None, *TOPOLOGIES):
+        raise ValueError(f'train.topology = "{name}" is not one of {", ".join(TOPOLOGIES)}')
     if world_size < 1 or local_world_size < 1 or world_size % local_world_size:
         raise ValueError(f"{world_size} workers cannot be {local_world_size} on every node")
     n, n_local = count_islands(world_size, local_world_size, island_size)
@@ -160,7 +160,7 @@ def build_topology(
         has = f"{n_nodes} {unit}{'s' * (n_nodes > 1)} x {world_size // n_nodes} workers"
         needs = f"needs an even number of {unit}s; this run has {has}"
         raise ValueError(f'topology = "{name}" {needs}: use "exp", "ring" or "complete"')
-    rounds = tuple(_ROUNDS[name](n, n_local, seed))
+    rounds = tuple(TOPOLOGIES[name](n, n_local, seed))
     if island_size > 1:
         rounds = tuple(_over_workers(round_, island_size) for round_ in rounds)
     return Topology(name, world_size, local_world_size, rounds, island_size, shares)
@@ -237,7 +237,8 @@ def _node_pairs(n_nodes: int) -> list[list[tuple[int, int]]]:
     return [[(a, (a + hop) % n_nodes) for a in range(0, n_nodes, 2)] for hop in hops]
 
 
-_ROUNDS: dict[str, Callable[[int, int, int], list[Round]]] = {  # of n workers, n_local on a node, and the run's seed
+# By name: the rounds of one period, for n workers, the workers of a node, and the run's seed.
+TOPOLOGIES: dict[str, Callable[[int, int, int], list[Round]]] = {
     "complete": _complete,
     "exp": _exp,
     "ring": _ring,

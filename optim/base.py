@@ -11,7 +11,10 @@ from torch.optim.optimizer import Optimizer
 
 
 class PlainOptimizer(Optimizer):
-    """torch's Optimizer without the wrappers around its methods, which import the compiler: 3 s in each process."""
+    """An optimizer whose momentum workers can average. A new one writes `_step_`, as in docs/contributing.md.
+
+    It lacks the wrappers around torch's methods, which import the compiler: 3 s in each process.
+    """
 
     _step_supports_amp_scaling = True  # torch's GradScaler then sets found_inf and grad_scale while it calls `step`
 
@@ -55,8 +58,10 @@ class PlainOptimizer(Optimizer):
 
     def _state_of(self, p: Tensor, group: dict[str, Any]) -> dict[str, Any]:
         """Return the state of a parameter, which is zero before its first step. Its momentum is called "exp_avg"."""
-        raise NotImplementedError
+        if not self.state[p]:
+            self.state[p]["exp_avg"] = torch.zeros_like(p)
+        return self.state[p]
 
     def _step_(self, group: dict[str, Any], keep: float | Tensor) -> None:
-        """Move the parameters of a group that have a gradient, or nothing if `keep` is 0."""
+        """Move the parameters of a group that have a gradient, times `keep`: 0 in a skipped step, else 1."""
         raise NotImplementedError

@@ -1,15 +1,26 @@
 """The optimizer that a configuration names, with its parameters in groups: each has its own rate and weight decay."""
 
-from typing import TYPE_CHECKING, Any
+import inspect
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 from torch import Tensor, nn
-from torch.optim import AdamW, Optimizer
+from torch.optim import Optimizer
 
-from .accum_adamw import AccumAdamW
-from .muon import Muon
+from .base import PlainOptimizer
 
 if TYPE_CHECKING:
     from config import OptimConfig
+
+
+def find_optimizer(cfg: "OptimConfig", *, averages_moments: bool = False) -> type[Optimizer]:
+    """Import the class that OPTIMIZERS in config.py names."""
+    module, _, name = cfg.facts.kind.rpartition(".")
+    kind = getattr(import_module(module, __package__), name)
+    if averages_moments and not issubclass(kind, PlainOptimizer):
+        advice = "derive it from PlainOptimizer in optim/base.py, or write shares_from=math.inf in config.py"
+        raise ValueError(f'train.optim.name = "{cfg.name}": workers cannot average the momentum of {name}: {advice}')
+    return kind
 
 
 def build_optimizer(
@@ -18,8 +29,8 @@ def build_optimizer(
     """Return an optimizer with three groups: the token embedding, other matrices, and biases and gains.
 
     A schedule sets the "lr" of a group to its rate x the group's "lr_factor". Matrices shrink by lr x weight_decay in a
-    step, the embedding too, whatever its factor is. embedding = None leaves the first group empty. compile concerns
-    AccumAdamW only.
+    step, the embedding too, whatever its factor is. embedding = None leaves the first group empty. The constructor
+    gets lr, compile and the keys of cfg, if it has parameters with these names.
     """
     params, factor = [p for p in module.parameters() if p.requires_grad], cfg.embedding_lr_factor
     beta1, beta2 = cfg.betas
@@ -35,15 +46,10 @@ def build_optimizer(
         {"params": [p for p in params if p is not embedding and p.ndim >= 2], "lr_factor": 1.0},
         {"params": [p for p in params if p.ndim < 2], "lr_factor": 1.0, "weight_decay": 0.0},
     ]
-    common: Any = {"lr": lr, "betas": cfg.betas, "eps": cfg.eps, "weight_decay": cfg.weight_decay}
-    if cfg.name == "muon":
-        tables = {m.weight for m in module.modules() if isinstance(m, nn.Embedding)}  # AdamW's, as biases and gains
+    if cfg.facts.hidden:
+        tables = {m.weight for m in module.modules() if isinstance(m, nn.Embedding)}
         hidden = {"params": [p for p in groups[1]["params"] if p not in tables], "lr_factor": 1.0, "hidden": True}
         groups[1]["params"] = [p for p in groups[1]["params"] if p in tables]
-        return Muon([*groups, hidden], **common, momentum=cfg.momentum)
-    if cfg.name == "adamw":
-        return AdamW(groups, **common, fused=True)
-    if cfg.name == "accumadamw":
-        own = {"accum_steps": cfg.accum_steps, "mean_of": cfg.mean_of, "nesterov": cfg.nesterov}
-        return AccumAdamW(groups, **common, **own, compile=compile)
-    raise NotImplementedError(f'train.optim.name = "{cfg.name}": return it in build_optimizer of optim/factory.py')
+        groups.append(hidden)
+    kind, offered = find_optimizer(cfg), {**dict(cfg), "lr": lr, "compile": compile, "fused": True}
+    return kind(groups, **{name: offered[name] for name in inspect.signature(kind).parameters if name in offered})

@@ -73,11 +73,10 @@ class Muon(PlainOptimizer):
             self._adamw_(params, group)
 
     def _state_of(self, p: Tensor, group: dict[str, Any]) -> dict[str, Any]:
-        if not self.state[p]:
-            self.state[p]["exp_avg"] = torch.zeros_like(p)
-            if not group["hidden"]:
-                self.state[p] |= {"exp_avg_sq": torch.zeros_like(p), "step": torch.zeros((), device=p.device)}
-        return self.state[p]
+        state = super()._state_of(p, group)
+        if not group["hidden"] and "step" not in state:
+            state |= {"exp_avg_sq": torch.zeros_like(p), "step": torch.zeros((), device=p.device)}
+        return state
 
     @torch.no_grad()
     def limit_moments_(self, changed: Callable[[Tensor], Tensor] = lambda tensor: tensor) -> None:

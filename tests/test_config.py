@@ -1,15 +1,16 @@
 """config.py: overrides, round trips, and errors in one line that helps."""
 
 import re
+from inspect import signature
 from operator import attrgetter
 from pathlib import Path
-from typing import get_args
 
 import pytest
 import tomli
 from pydantic import ValidationError
 
-from config import BACKENDS, Backend, Config, TrainConfig, _flatten, load_config
+from config import OPTIMIZERS, Config, OptimConfig, TrainConfig, _flatten, load_config
+from optim import find_optimizer
 from scripts.print_configuration import page
 
 ROOT = Path(__file__).resolve().parents[1]
@@ -206,23 +207,15 @@ def test_shipped_configurations_load_with_and_without_their_options(tmp_path, pa
     load(tmp_path, re.sub(r"(?m)^# (?=\w+ = )", "", path.read_text()))
 
 
-def test_table_of_backends_has_them_all():
-    assert BACKENDS.keys() == set(get_args(Backend)), "write each name of Backend in config.py into BACKENDS"
-    assert {name for facts in BACKENDS.values() for name in facts.keys} <= TrainConfig.model_fields.keys()
-
-
 def test_the_code_reads_every_key():
-    """It reads train.seed as train.seed, cfg.seed or self.seed."""
-    files = [
-        *ROOT.glob("*.py"),
-        *(path for name in ("optim", "decent", "data") for path in (ROOT / name).rglob("*.py")),
-    ]
-    text, unread = "\n".join(path.read_text(encoding="utf-8") for path in files), set()
-    for key in Config().by_key():
-        section, _, name = f".{key}".rpartition(".")
-        if not re.search(rf"\b(cfg|self|schedule|{section.rpartition('.')[2]})\.{name}\b", text):
-            unread.add(key)
-    assert unread == {"dataset"}, "remove a key that changes nothing"  # this one names the default of data_dir
+    """It reads train.seed as train.seed, cfg.seed or self.seed. An optimizer has a parameter with the name of a key."""
+    files = [*ROOT.glob("*.py"), *(p for name in ("optim", "decent", "data") for p in (ROOT / name).rglob("*.py"))]
+    text = "\n".join(path.read_text(encoding="utf-8") for path in files)
+    kinds = [find_optimizer(OptimConfig(name=name)) for name in OPTIMIZERS]
+    text += "".join(f" optim.{name}" for kind in kinds for name in signature(kind).parameters)
+    for key in Config().by_key().keys() - {"dataset"}:  # which names the default of data_dir
+        section, name = f".{key}".split(".")[-2:]
+        assert re.search(rf"\b(cfg|self|schedule|{section})\.{name}\b", text), f"read {key}, or remove it"
 
 
 def test_vocabulary_follows_the_data_set(tmp_path):

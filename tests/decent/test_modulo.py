@@ -1,22 +1,19 @@
 """Arithmetic of eight bits without processes, and the proof that neighbours never differ by more than fits."""
 
-from typing import get_args
-
 import pytest
 import torch
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from config import TopologyName
 from decent import build_topology
 from decent.codes import Fractions
 from decent.modulo import REACH, factor_mixing_matrix, on_grid, plan_modulo
 from decent.simulate import mixing
-from decent.topology import BLOCK
+from decent.topology import BLOCK, TOPOLOGIES
 
 WORLDS = [("exp", 2, 2), ("exp", 8, 8), ("exp", 3, 3), ("exp", 6, 2), ("ring", 3, 3), ("ring", 8, 8)]
 WORLDS += [("alternating-exp-ring", *nodes) for nodes in ((4, 1), (8, 2), (6, 1))]
-WORLDS += [("exp", 16, 4), *((name, 8, 4) for name in get_args(TopologyName) if name != "complete")]
+WORLDS += [("exp", 16, 4), *((name, 8, 4) for name in TOPOLOGIES if name != "complete")]
 
 
 @st.composite

@@ -1,21 +1,19 @@
 """The laws of the schedules, for every topology that a configuration can name, and every world that it allows."""
 
 from dataclasses import replace
-from typing import get_args
 
 import numpy as np
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from config import TopologyName
 from decent.modulo import factor_mixing_matrix
-from decent.topology import _ROUNDS, build_topology
+from decent.topology import TOPOLOGIES, build_topology
 
 
 @st.composite
 def topologies(draw):
-    name = draw(st.sampled_from(get_args(TopologyName)))
+    name = draw(st.sampled_from([*TOPOLOGIES]))
     local = draw(st.integers(1, 5))
     nodes = draw(st.integers(1, 10).map(lambda half: 2 * half) if name == "alternating-exp-ring" else st.integers(1, 8))
     return build_topology(name, nodes * local, local)
@@ -42,7 +40,7 @@ def test_topology_may_draw_its_groups_from_the_seed(monkeypatch):
         ranks = np.random.default_rng(seed).permutation(n).reshape(-1, 2)
         return [tuple(tuple(sorted(map(int, pair))) for rank in range(n) for pair in ranks if rank in pair)]
 
-    monkeypatch.setitem(_ROUNDS, "drawn", draw_pairs)
+    monkeypatch.setitem(TOPOLOGIES, "drawn", draw_pairs)
     first, again, other = (build_topology("drawn", 8, 4, seed=seed).rounds for seed in (1, 1, 2))
     assert first == again != other
 
@@ -185,7 +183,7 @@ def test_topology_that_does_not_fit_is_refused(name, n, local, island_size, mess
         build_topology(name, n, local, island_size)
 
 
-@pytest.mark.parametrize("name", get_args(TopologyName))
+@pytest.mark.parametrize("name", TOPOLOGIES)
 @pytest.mark.timeout(10)
 def test_a_thousand_workers_are_planned_in_seconds(name):
     assert len(build_topology(name, 1024, 4).group(5, 1000)) >= 2

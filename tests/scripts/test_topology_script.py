@@ -10,7 +10,7 @@ from decent import build_topology
 from scripts import topology as script
 
 
-@pytest.mark.parametrize("name", script.NAMES)
+@pytest.mark.parametrize("name", script.TOPOLOGIES)
 def test_each_hull_holds_one_group(name):
     topology = build_topology(name, 16, 4)
     for step, ax in enumerate(script.draw([topology]).axes):
@@ -42,7 +42,7 @@ def test_distance_to_the_mean():
 def test_all_topologies_that_fit_are_compared(tmp_path, capsys):
     assert script.main(["--nodes", "3", "--gpus", "2", "--out", str(tmp_path / "a.svg")]) == 0
     *lines, image = capsys.readouterr().out.splitlines()
-    assert {line.split(":")[0] for line in lines} == {*script.NAMES} - {"alternating-exp-ring"}
+    assert {line.split(":")[0] for line in lines} == {*script.TOPOLOGIES} - {"alternating-exp-ring"}
     assert lines[0] == "complete: 1.67 S a step through a network card, the mean after 1 step"
     assert ">distance to the mean</text>" in Path(image).read_text()
 
