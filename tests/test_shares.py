@@ -52,12 +52,10 @@ def test_slow_worker_takes_less_also_after_a_resume(launcher, tmp_path, options)
     assert re.findall(r"each worker: (\d+), (\d+)", "".join(resumed.log)) == [shares] * 2
 
 
-@pytest.mark.dist
-def test_log_tells_of_a_slow_worker_in_another_node(launcher):
-    run = launcher.run("train.n_steps=3", n=2, nodes=2, first=SLOW, code=0)
-    assert re.search(
-        r'rank 1 takes [2-4]\.\d times as long .* with train.shares = "auto" a step would', "".join(run.log)
-    )
+def test_first_start_tells_of_a_slow_worker_in_another_node(launcher, tmp_path):
+    runs = [run_in(tmp_path, launcher, f"train.n_steps={n}", n=2, nodes=2, first=SLOW, code=0) for n in (3, 4)]
+    hint = r'rank 1 takes [2-4]\.\d times as long .* with train.shares = "auto" a step would'
+    assert [len(re.findall(hint, run.errors[0])) for run in runs] == [1, 0]
 
 
 @pytest.mark.dist

@@ -71,29 +71,28 @@ def share_out(run: "Run", model: Any, dataset: Any, autocast: Any, kept: dict[st
         return replace(run, world=new, rows=choose_rows(cfg, new, model, dataset, autocast, kept), mean_rows=mean_rows)
 
     run = with_shares(kept.get("shares", world.shares))
-    may_differ = world.has_other_nodes or world.device.type == "cuda"
-    if "shares" in kept or not (cfg.train.shares == "auto" or (cfg.train.shares == "equal" and may_differ)):
+    may_hint = cfg.train.shares == "equal" and model.step == 0 and world.world_size > 1
+    may_hint &= world.has_other_nodes or world.device.type == "cuda"  # the cores of one machine are alike
+    if "shares" in kept or not (cfg.train.shares == "auto" or may_hint):
         return run
     seconds = world.all_gather(_time_sequence(lambda: run_pass(run.rows, model, dataset, autocast, world), run))
     model.zero_grad()
     equal = divide(size := cfg.train.global_batch_size, [1.0] * world.world_size)
     shares = divide(size, seconds)
-    now_s, then_s = (max(n * s for n, s in zip(split, seconds, strict=True)) for split in (equal, shares))
+    now_ms, then_ms = (1e3 * max(n * s for n, s in zip(split, seconds, strict=True)) for split in (equal, shares))
     if cfg.train.shares == "auto":
         kept["shares"] = shares
+        if shares[world.rank] > equal[world.rank]:
+            kept.pop("rows", None)  # more of them may fit at a time
         with world.raise_on_all_ranks():  # eight bits do not go with every topology
             model.weigh(shares)
         run = with_shares(shares)
-        logger.info(
-            f'train.shares = "auto": all workers compute for {1e3 * then_s:,.0f} ms in a step; with equal shares the '
-            f"slowest would take {1e3 * now_s:,.0f} ms"
-        )
-    elif now_s > WORTH * then_s:
-        slowest = seconds.index(max(seconds))
-        logger.info(
-            f"rank {slowest} takes {seconds[slowest] / min(seconds):.1f} times as long for a sequence as the fastest: "
-            f'with train.shares = "auto" a step would take {1e3 * then_s:,.0f} ms, not {1e3 * now_s:,.0f}'
-        )
+        computes = f'train.shares = "auto": all workers compute for {then_ms:,.0f} ms in a step'
+        logger.info(f"{computes}; with equal shares the slowest would take {now_ms:,.0f} ms")
+    elif now_ms > WORTH * then_ms:
+        slowest = f"rank {seconds.index(max(seconds))} takes {max(seconds) / min(seconds):.1f} times as long"
+        advice = f'with train.shares = "auto" a step would take {then_ms:,.0f} ms, not {now_ms:,.0f}'
+        logger.info(f"{slowest} for a sequence as the fastest: {advice}")
     return run
 
 
