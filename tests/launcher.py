@@ -61,7 +61,7 @@ vocab_size = {VOCAB_SIZE}
 SERVER = """
 import atexit, gc, json, os, runpy, signal, sys, traceback, weakref
 
-code = 0
+code, sys.path[0] = 0, os.getcwd()  # workers find this checkout from any folder
 
 @atexit.register
 def leave():  # called last, since it was registered first

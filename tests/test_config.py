@@ -3,7 +3,6 @@
 import re
 from inspect import signature
 from operator import attrgetter
-from pathlib import Path
 
 import pytest
 import tomli
@@ -12,8 +11,7 @@ from pydantic import ValidationError
 from config import OPTIMIZERS, Config, OptimConfig, TrainConfig, _flatten, load_config
 from optim import find_optimizer
 from scripts.print_configuration import page
-
-ROOT = Path(__file__).resolve().parents[1]
+from tests.launcher import ROOT
 
 
 def load(tmp_path, text="", *overrides):

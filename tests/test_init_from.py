@@ -9,12 +9,11 @@ from transformers import GPT2Config, GPT2LMHeadModel
 from config import ModelConfig
 from model import GPT, from_hugging_face
 from tests.checkpoints import run_in, saved_states
-from tests.launcher import CONTEXT_LENGTH, ROOT, STILL, VOCAB_SIZE
+from tests.launcher import CONTEXT_LENGTH, STILL, VOCAB_SIZE
 from tests.test_resume import at_call, is_rank
 from tests.test_train import assert_refused
 
 
-@pytest.mark.dist
 @pytest.mark.parametrize(("backend", "lacking"), [("decentdp", 9), ("pytorchddp", 9), ("pytorchddp", 1)])
 def test_all_workers_start_with_the_weights_of_transformers(launcher, tmp_path, backend, lacking):
     """They travel only if a worker lacks them, and not for the first evaluation. Their sizes need no setting."""
@@ -24,7 +23,7 @@ def test_all_workers_start_with_the_weights_of_transformers(launcher, tmp_path, 
     reference.save_pretrained(tmp_path / "hf")
     options = (f"train.backend={backend}", f"init_from={tmp_path}/hf", "model.n_embd=None", *STILL)
     first = at_call(1, "run.start.load_first_weights_", "raise OSError", when=is_rank(lacking))
-    count = f"sys.path.append({str(ROOT)!r}); from tests.multirank.workers import bytes_received as n; print(n())"
+    count = "from tests.multirank.workers import bytes_received as n; print(n())"
     run = launcher.run(*options, first=first + at_call(1, "run.log.RunLog.timed", count), n=2, code=0)
     received = int((run.log_dir.parent / "rank1.out").read_text()) / (4 * reference.num_parameters())
     assert received > 1 if lacking == 1 else received < 0.1
@@ -71,7 +70,6 @@ def test_last_model_has_the_same_loss_in_every_evaluation(launcher):
     assert losses == [pytest.approx(base.losses[-1], rel=1e-6)] * 6
 
 
-@pytest.mark.dist
 def test_init_from_of_another_size_ends_all_ranks(launcher, tmp_path):
     cfg = ModelConfig(n_layers=1, n_heads=4, n_embd=16, vocab_size=VOCAB_SIZE, bias=True)
     saved = {"model": GPT(cfg, 8).state_dict(), "model_config": cfg.model_dump(), "context_length": 8}

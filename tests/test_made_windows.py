@@ -6,7 +6,7 @@ import pytest
 from data.loader import TokenError, WindowDataset
 from data.vocabulary import OwnEncoding
 from tests.checkpoints import assert_equal, rewind, run_in, saved_states
-from tests.launcher import ROOT, timeless
+from tests.launcher import timeless
 
 OPTIONS = ("log.run_name=run", "log.checkpoint_interval=5", "train.context_length=2", "model.vocab_size=10")
 
@@ -21,10 +21,9 @@ class Sums(WindowDataset):
         return np.stack([a, b, (a + b) % 10], axis=1)
 
 
-@pytest.mark.dist
 def test_windows_of_a_function_are_trained_on_and_resumed(launcher, tmp_path):
     own = "lambda _, *args, vocab_size: tests.test_made_windows.Sums(*args[:2], vocab_size=vocab_size)"
-    first = f"sys.path.insert(0, {str(ROOT)!r}); import tests.test_made_windows; data.loader.TokenDataset = {own}"
+    first = f"import tests.test_made_windows; data.loader.TokenDataset = {own}"
     options = {"n": 2, "code": 0, "first": first}
     whole = launcher.run(*OPTIONS, **options)
     losses = [loss for pair in whole.losses for loss in pair]

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.launcher import ROOT, TRAIN_PY
+from tests.launcher import TRAIN_PY
 
 
 def run_cell(code, *overrides):
@@ -30,7 +30,7 @@ def press_stop():
 
 
 def test_notebook_lives_on_after_each_end_of_a_run(launcher):
-    run = launcher.run(train_py=Path(__file__), first=f"sys.path.insert(0, {str(ROOT)!r})", timeout_s=120, code=0)
+    run = launcher.run(train_py=Path(__file__), timeout_s=120, code=0)
     assert sum("Resumed from" in line for line in run.log) == 1
     assert run.metrics[-1]["step"] >= 5
 

@@ -1,11 +1,11 @@
 """Docstrings begin with a verb or with a noun that names the value."""
 
 import ast
-from pathlib import Path
 
 import pytest
 
-ROOT = Path(__file__).resolve().parents[1]
+from tests.launcher import ROOT
+
 FOLDERS = ("data", "decent", "optim", "scripts", "tests")
 FILES = [*ROOT.glob("*.py"), *(path for folder in FOLDERS for path in (ROOT / folder).rglob("*.py"))]
 FIRST_WORDS_TO_AVOID = {"What", "Whether", "Of", "Until", "For", "Where", "Who", "Raises"}

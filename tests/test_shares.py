@@ -37,7 +37,6 @@ def test_rows_follow_the_shares_whatever_the_batch(shares, factor):
     assert ranks[0].mean_rows(factor * sum(shares), len(shares)) == pytest.approx(factor * sum(shares) / len(shares))
 
 
-@pytest.mark.dist
 @pytest.mark.parametrize(
     "options", ["train.comm_dtype=int8", "train.backend=diloco train.outer_every=3", "train.backend=pytorchddp"]
 )
@@ -58,7 +57,6 @@ def test_first_start_tells_of_a_slow_worker_in_another_node(launcher, tmp_path):
     assert [len(re.findall(hint, run.errors[0])) for run in runs] == [1, 0]
 
 
-@pytest.mark.dist
 @pytest.mark.parametrize(
     ("shares", "nodes", "message"),
     [

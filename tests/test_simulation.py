@@ -29,7 +29,6 @@ OPTIONS = {
 }
 
 
-@pytest.mark.dist
 @pytest.mark.parametrize("options", [pytest.param(text, id=name) for name, text in OPTIONS.items()])
 def test_workers_reach_the_parameters_of_the_simulation(launcher, options):
     cfg = load_config(launcher.config, [f"data_dir={launcher.corpus}", *options.split()])

@@ -27,7 +27,6 @@ def commands(heading):
 
 
 @needs_lab
-@pytest.mark.dist
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("heading", ["Two machines without SLURM", "Two desktops that come and go"])

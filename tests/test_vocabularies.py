@@ -238,7 +238,6 @@ def test_any_text_of_known_tokens_is_written_back(tokens, data):
     assert encoding.decode(encoding.encode_ordinary(text)) == text
 
 
-@pytest.mark.dist
 def test_run_has_the_tokens_of_its_first_weights(launcher, tmp_path):
     """A model may be moved, also best_model.pth alone, and its corpus and its first weights may go."""
     model, corpus = tmp_path / "model", tmp_path / "corpus"

@@ -20,8 +20,6 @@ from decent.simulate import simulate, stack_parameters
 from optim import AccumAdamW
 from tests.multirank.workers import bytes_received, run_workers
 
-pytestmark = pytest.mark.dist
-
 N_MICRO_BATCHES, CLIP, EVALUATE_AT = 2, 0.5, 5
 WIDTH = 103  # which makes 12 blocks of parameters
 Shape = tuple[int, int]  # n workers, workers per node

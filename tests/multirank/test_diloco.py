@@ -9,8 +9,6 @@ from torch import nn
 from decent import DiLoCo, World
 from tests.multirank.workers import bytes_received, run_workers
 
-pytestmark = pytest.mark.dist
-
 N, EVERY, LR, MOMENTUM, N_STEPS = 3, 2, 0.7, 0.9, 7
 SIZE = 70_000  # no multiple of what is encoded together
 

@@ -7,9 +7,7 @@ import torch
 from torch import nn
 
 from decent import AllReduceDP, DecentDP, StopRequest, World
-from tests.launcher import ROOT
 
-pytestmark = pytest.mark.dist
 X = torch.ones(3, 4)
 
 
@@ -30,7 +28,7 @@ def take_step(model):
 
 def test_no_thread_of_gloo_outlives_the_block(launcher):
     """One that frees a tensor while Python ends would abort the process."""
-    launcher.run(n=2, train_py=Path(__file__), first=f"sys.path.insert(0, {str(ROOT)!r})", code=0)
+    launcher.run(n=2, train_py=Path(__file__), code=0)
 
 
 if __name__ == "__main__":

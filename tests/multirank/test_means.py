@@ -8,7 +8,6 @@ from decent import DecentDP, World, build_topology
 from decent.rounding import mix_moments_
 from tests.multirank.workers import run_workers
 
-pytestmark = pytest.mark.dist
 EVERY, STEPS = 4, 6
 
 

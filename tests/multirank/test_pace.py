@@ -3,7 +3,6 @@
 import copy
 from unittest.mock import patch
 
-import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
@@ -46,7 +45,6 @@ def train_twice():
     return train(measured, 9), train(given_, 9), train(resumed, 9), before, measured.gossip_every
 
 
-@pytest.mark.dist
 def test_run_with_the_number_that_was_found_has_the_same_bits(launcher):
     for measured, given_, resumed, before, after in run_workers(launcher, 2, train_twice):
         assert (before, after) == (None, 3)
@@ -67,7 +65,6 @@ def numbers_after_a_resume():
     return numbers
 
 
-@pytest.mark.dist
 def test_first_step_after_a_resume_is_not_measured(launcher):
     """It compiles the model."""
     [(first, second)] = run_workers(launcher, 1, numbers_after_a_resume)

@@ -1,6 +1,5 @@
 """Pieces into which torch.compile cuts a model under DDP."""
 
-import pytest
 import torch
 from torch._dynamo import lookup_backend
 
@@ -26,6 +25,5 @@ def count_pieces():
     return len(pieces)
 
 
-@pytest.mark.dist
 def test_compiler_makes_five_pieces_inside_a_node(launcher):
     assert run_workers(launcher, 1, count_pieces) == [5]

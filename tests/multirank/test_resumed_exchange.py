@@ -15,8 +15,6 @@ from decent.topology import BLOCK
 from tests.multirank.test_decent_dp import run_checks
 from tests.multirank.workers import run_workers
 
-pytestmark = pytest.mark.dist
-
 N_STEPS = 11
 
 

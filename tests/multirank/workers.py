@@ -16,7 +16,7 @@ import torch.distributed as dist
 
 from decent import World
 from decent.ranks.liveness import connections
-from tests.launcher import ROOT, Launcher
+from tests.launcher import Launcher
 
 
 def run_workers(
@@ -34,7 +34,7 @@ def run_workers(
     call, nodes = launcher.place() / "call", n // (local_world_size or n)
     call.write_bytes(pickle.dumps((function, args)))
     options: Any = {"env": env, "train_py": Path(__file__), "timeout_s": 90, "code": 0}
-    launcher.run(str(call), n=n, nodes=nodes, first=f"sys.path.insert(0, {str(ROOT)!r})", **options)
+    launcher.run(str(call), n=n, nodes=nodes, **options)
     return [pickle.loads(Path(f"{call}{rank}").read_bytes()) for rank in range(n)]
 
 

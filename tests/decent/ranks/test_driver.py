@@ -10,7 +10,6 @@ import torch
 
 from decent.ranks.driver import explain_old_driver
 from scripts.run_files import load_gpt
-from tests.launcher import ROOT
 from tests.models import save_model
 from tests.test_train import assert_refused
 
@@ -63,10 +62,9 @@ def test_script_that_takes_the_processors_says_why(tmp_path, monkeypatch, capsys
         assert capsys.readouterr().err.count(PIP) == bool(visible)
 
 
-FIRST = f"sys.path.insert(0, {str(ROOT)!r})\nfrom tests.decent.ranks.test_driver import pretend, torch\n"
+FIRST = "from tests.decent.ranks.test_driver import pretend, torch\n"
 
 
-@pytest.mark.dist
 @pytest.mark.parametrize("old", ["True", "os.environ['RANK'] == '1'"], ids=["all nodes", "one of two"])
 def test_old_driver_ends_all_ranks(launcher, old):
     gpu = "torch.cuda.is_available, torch.cuda.device_count = lambda: True, lambda: 1"
