@@ -1,42 +1,32 @@
 """Means of moments that travel beside an exchange: exactly over all workers, or over neighbours."""
 
+from itertools import product
+
 import pytest
 import torch
 from torch import nn
 
 from decent import DecentDP, World, build_topology
 from decent.rounding import mix_moments_
-from tests.multirank.workers import run_workers
+from tests.multirank.workers import in_workers, run_workers
 
 EVERY, STEPS = 4, 6
 
 
-def average(topology):
-    """Return two tensors that differ by worker, as each of some steps leaves them."""
-    rank = World.from_env().rank
-    model = DecentDP(nn.Linear(2, 2), topology)
-    tensors = [torch.arange(10.0).view(2, 5) + rank**2, torch.full((3,), -float(rank))]
-    model.average_also(lambda: tensors, EVERY)
-    after = []
-    for _ in range(STEPS):
-        model.mix()
-        after.append([t.clone() for t in tensors])
-        model.exchange()
-    return after
-
-
-@pytest.mark.parametrize("topology", ["exp", "ring"])  # in each round of this ring, one worker exchanges with none
-def test_each_part_becomes_its_mean_in_its_turn(launcher, topology):
-    workers = run_workers(launcher, 3, average, topology)
-    for first, mean in ((0, torch.arange(10.0) + 5 / 3), (1, torch.full((3,), -1.0))):
-        by_step = [torch.stack([worker[step][first].flatten() for worker in workers]) for step in range(STEPS)]
-        for step, values in enumerate(by_step):
-            done = torch.zeros(len(mean), dtype=torch.bool)
-            for turn in range(1, step + 1):
-                done |= torch.isin(torch.arange(len(mean)), torch.arange(len(mean)).tensor_split(EVERY)[turn % EVERY])
-            torch.testing.assert_close(values[:, done], mean[done].expand(3, -1), rtol=2**-7, atol=0)
-            assert torch.equal(values[:, ~done], by_step[0][:, ~done])
-        assert done.all()
+@in_workers(3)
+def test_each_part_becomes_its_mean_in_its_turn():
+    for topology in ("exp", "ring"):  # in each round of this ring, one worker exchanges with none
+        model, rank = DecentDP(nn.Linear(2, 2), topology), World.from_env().rank
+        tensors = [torch.arange(10.0).view(2, 5) + rank**2, torch.full((3,), -float(rank))]
+        firsts, means = [t.clone() for t in tensors], [torch.arange(10.0) + 5 / 3, torch.full((3,), -1.0)]
+        model.average_also(tensors.copy, EVERY)
+        for step in range(STEPS):
+            model.mix()
+            for values, turn in product(zip(tensors, firsts, means, strict=True), range(1, EVERY + 1)):
+                now, first, mean = (t.flatten().tensor_split(EVERY)[turn % EVERY] for t in values)
+                assert torch.allclose(now, mean, rtol=2**-7, atol=0) if turn <= step else torch.equal(now, first)
+            model.exchange()
+        model.wait()
 
 
 MOMENTS = [(50, 70), (900,), (3, 7)]  # shapes; not all divide by the number of parts
@@ -67,6 +57,4 @@ def test_moments_are_those_of_the_dense_simulation(launcher, n, local, topology,
     expected = [moments_of(rank) for rank in range(n)]
     for step in range(1, STEPS + 1):
         mix_moments_(expected, build_topology(topology, n, local), step, EVERY, gossip_every)
-    for ours, theirs in zip(found, expected, strict=True):
-        for a, b in zip(ours, theirs, strict=True):
-            torch.testing.assert_close(a, b, atol=1e-6, rtol=0)
+    torch.testing.assert_close(found, expected, atol=1e-6, rtol=0)

@@ -11,7 +11,7 @@ from torch import nn
 from decent import DecentDP, pace
 from decent.pace import smallest_every
 from tests.multirank.test_resumed_exchange import train
-from tests.multirank.workers import run_workers
+from tests.multirank.workers import in_workers
 
 
 @given(st.floats(1e-4, 10), st.floats(1e-3, 10), st.floats(0, 1e-2))
@@ -25,10 +25,9 @@ def test_smallest_part_that_hides_is_taken(whole_s, compute_s, latency_s):
     assert smallest_every(times, compute_s, lambda k: 1 / k + 0.1) >= k  # moments travel too
 
 
-def train_twice():
-    """Return what a worker ends with when 3 is found by measuring, when it is given, and when the first run resumes.
-
-    Behind these stands the number before and after the second step."""
+@in_workers(2)
+def test_run_with_the_number_that_was_found_has_the_same_bits():
+    """So has a run that resumes it."""
     with patch.object(pace, "smallest_every", return_value=3):
         models = []
         for every in ("auto", 3, "auto"):
@@ -37,36 +36,24 @@ def train_twice():
             models.append(DecentDP(module, "exp", comm_dtype=torch.int8, gossip_every=every))
         measured, given_, resumed = models
         train(measured, 1)
-        before = measured.gossip_every
+        assert measured.gossip_every is None
         train(measured, 4)
     parameters, in_flight = copy.deepcopy((measured.module.state_dict(), measured.in_flight()))
     resumed.module.load_state_dict(parameters)
     resumed.resume_exchange(in_flight)
-    return train(measured, 9), train(given_, 9), train(resumed, 9), before, measured.gossip_every
+    assert measured.gossip_every == 3
+    end, *others = [train(model, 9) for model in (measured, given_, resumed)]
+    assert all(torch.equal(end, other) for other in others)
 
 
-def test_run_with_the_number_that_was_found_has_the_same_bits(launcher):
-    for measured, given_, resumed, before, after in run_workers(launcher, 2, train_twice):
-        assert (before, after) == (None, 3)
-        assert torch.equal(measured, given_)
-        assert torch.equal(measured, resumed)
-
-
-def numbers_after_a_resume():
-    """Return gossip_every after each of two steps of a run that resumes from a mean, and evaluates first."""
-    model, numbers = DecentDP(nn.Linear(9, 9), "exp", gossip_every="auto"), []
+@in_workers(1)
+def test_first_step_after_a_resume_is_not_measured():
+    """It compiles the model. This run resumes from a mean, and evaluates first."""
+    model = DecentDP(nn.Linear(9, 9), "exp", gossip_every="auto")
     model.resume_exchange({"step": 5, "gossip_every": None})
     with model.averaged():
         pass
-    for _ in range(2):
+    for step in range(2):
         model.mix()
-        numbers.append(model.gossip_every)
+        assert (model.gossip_every is None) == (step == 0)
         model.exchange()
-    return numbers
-
-
-def test_first_step_after_a_resume_is_not_measured(launcher):
-    """It compiles the model."""
-    [(first, second)] = run_workers(launcher, 1, numbers_after_a_resume)
-    assert first is None
-    assert second is not None

@@ -7,11 +7,12 @@ from config import ModelConfig
 from decent import AllReduceDP
 from decent.decent_dp import flatten_parameters
 from model import GPT
-from tests.multirank.workers import run_workers
+from tests.multirank.workers import in_workers
 
 
-def count_pieces():
-    """Return the number for four layers of GPT-2, whose parameters are views of one buffer, as in islands."""
+@in_workers(1)
+def test_compiler_makes_five_pieces_inside_a_node():
+    """The model has four layers of GPT-2, whose parameters are views of one buffer, as in islands."""
     pieces, module = [], GPT(ModelConfig(n_layers=4, n_heads=1, n_embd=160, vocab_size=9), 4)
     flatten_parameters(module)  # 5 MB: more than DDP sends at a time
 
@@ -22,8 +23,4 @@ def count_pieces():
     module.compile(backend=backend)
     tokens = torch.zeros(1, 4, dtype=torch.long)
     AllReduceDP(module, torch.device("cpu"))(tokens, tokens)[1].backward()
-    return len(pieces)
-
-
-def test_compiler_makes_five_pieces_inside_a_node(launcher):
-    assert run_workers(launcher, 1, count_pieces) == [5]
+    assert len(pieces) == 5

@@ -1,19 +1,16 @@
 """Exchanges that are resumed while they are in flight, of all topologies and types."""
 
 import copy
-import functools
 from typing import NamedTuple
 from unittest.mock import patch
 
-import pytest
 import torch
 from torch import nn
 
 from decent import DecentDP, World, exchange
 from decent.codes import INT4
 from decent.topology import BLOCK
-from tests.multirank.test_decent_dp import run_checks
-from tests.multirank.workers import run_workers
+from tests.multirank.workers import in_workers
 
 N_STEPS = 11
 
@@ -52,60 +49,48 @@ def resume_from_each_step(run, then):
     return train(whole, N_STEPS), ends
 
 
-RUNS = {
-    (3, 3): [
-        *(Run("complete"), Run("ring"), Run("exp", torch.bfloat16)),
-        *(Run("exp", torch.int8), Run("ring", INT4), Run("ring", INT4, gossip_every=3)),
-    ],
-    (4, 2): [
-        Run("alternating-exp-ring"),
-        Run("alternating-exp-ring", INT4),
-        Run("alternating-exp-ring", torch.int8, gossip_every=3),
-        Run("exp", torch.int8, gossip_every=2, island_size=2),
-    ],
-}
-CHANGES = [
-    (Run("exp"), Run("exp", torch.int8)),
-    (Run("exp", torch.int8), Run("exp", INT4)),
-    (Run("ring", INT4, gossip_every=3), Run("exp", INT4)),
-    (Run("exp", gossip_every=3), Run("ring", INT4, gossip_every=3)),
-]
+def assert_same_bits(*runs):
+    for run in runs:
+        whole, ends = resume_from_each_step(run, run)
+        assert [torch.equal(end, whole) for end in ends] == [True] * (N_STEPS - 1), run
 
 
-@functools.cache
-def launch(launcher, world):
-    """Results of each rank, by run."""
-    runs = [(run, run) for run in RUNS[world]] + (CHANGES if world == (3, 3) else [])
-    checks = [(resume_from_each_step, *pair) for pair in runs]
-    by_rank = run_workers(launcher, world[0], run_checks, checks, local_world_size=world[1])
-    return {pair: [results[i] for results in by_rank] for i, pair in enumerate(runs)}
+@in_workers(3)
+def test_resumed_exchanges_end_with_the_same_bits():
+    assert_same_bits(Run("complete"), Run("ring"), Run("exp", torch.bfloat16))
+    assert_same_bits(Run("exp", torch.int8), Run("ring", INT4), Run("ring", INT4, gossip_every=3))
 
 
-@pytest.mark.parametrize(("world", "run"), [(world, run) for world, runs in RUNS.items() for run in runs])
-def test_resumed_exchanges_end_with_the_same_bits(launcher, world, run):
-    for whole, ends in launch(launcher, world)[run, run]:
-        assert [torch.equal(end, whole) for end in ends] == [True] * len(ends)
+@in_workers(4, 2)
+def test_resumed_exchanges_of_nodes_end_with_the_same_bits():
+    assert_same_bits(*(Run("alternating-exp-ring", *code) for code in ((None, 1), (INT4, 1), (torch.int8, 3))))
+    assert_same_bits(Run("exp", torch.int8, gossip_every=2, island_size=2))
 
 
-@pytest.mark.parametrize(("run", "then"), CHANGES)
-def test_another_code_resumes_with_the_same_mean(launcher, run, then):
-    wholes, ends = zip(*launch(launcher, (3, 3))[run, then], strict=True)
-    mean = torch.stack(wholes).mean(0)
-    for workers in zip(*ends, strict=True):
-        torch.testing.assert_close(torch.stack(workers).mean(0), mean, atol=1e-6, rtol=0)
-        # The largest updates are 0.04, so that widths make a range of about 0.25: half of it is what a wrap would add.
-        assert (torch.stack(workers) - mean).abs().max() < 0.08
+@in_workers(3)
+def test_another_code_resumes_with_the_same_mean():
+    for run, then in (
+        (Run("exp"), Run("exp", torch.int8)),
+        (Run("exp", torch.int8), Run("exp", INT4)),
+        (Run("ring", INT4, gossip_every=3), Run("exp", INT4)),
+        (Run("exp", gossip_every=3), Run("ring", INT4, gossip_every=3)),
+    ):
+        (whole, ends), mean = resume_from_each_step(run, then), World.from_env().mean
+        for end in ends:
+            torch.testing.assert_close(mean(end), mean(whole), atol=1e-6, rtol=0)
+            # The largest updates are 0.04, so that widths make a range of about 0.25: a wrap would add half of it.
+            assert (end - mean(whole)).abs().max() < 0.08
 
 
-def train_in_chunks(chunk):
-    """Return what a worker ends with whose messages have so many parameters."""
-    with patch.dict(exchange.MESSAGE, gloo=chunk):
-        model = DecentDP(nn.Linear(200, 200, bias=False), "exp", comm_dtype=torch.int8)
-        return train(model, 5)
-
-
-@pytest.mark.parametrize("n", [2, 3])  # pairs, and directed rounds
-def test_averages_do_not_depend_on_the_size_of_messages(launcher, n):
-    whole, chunks = (run_workers(launcher, n, train_in_chunks, chunk) for chunk in (2**18, BLOCK))
-    assert all(torch.equal(a, b) for a, b in zip(whole, chunks, strict=True))
-    assert not torch.equal(*whole[:2])
+@in_workers(3)
+def test_averages_do_not_depend_on_the_size_of_messages():
+    for topology in ("ring", "exp"):  # pairs, and directed rounds
+        ends = []
+        for size in (2**18, BLOCK):
+            torch.manual_seed(0)
+            with patch.dict(exchange.MESSAGE, gloo=size):
+                model = DecentDP(nn.Linear(200, 200, bias=False), topology, comm_dtype=torch.int8)
+                ends.append(train(model, 5))
+                model.wait()
+        assert torch.equal(*ends)
+        assert not torch.equal(*World.from_env().all_gather(ends[0])[:2])

@@ -7,38 +7,41 @@ import os
 import pickle
 import socket
 import sys
-from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import Any
 
 import torch.distributed as dist
 
 from decent import World
 from decent.ranks.liveness import connections
-from tests.launcher import Launcher
 
 
-def run_workers(
-    launcher: Launcher,
-    n: int,
-    function: Callable[..., Any],
-    *args: Any,
-    local_world_size: int | None = None,
-    env: dict[str, str] | None = None,
-) -> list[Any]:
+def run_workers(launcher, n, function, *args, local_world_size=None, env=None):
     """Return [function(*args) of rank 0, 1, ...], each called in a process of its own with a process group.
 
     `function` is found by its name in its module; arguments and results are pickled. env is added to the environment.
     """
     call, nodes = launcher.place() / "call", n // (local_world_size or n)
     call.write_bytes(pickle.dumps((function, args)))
-    options: Any = {"env": env, "train_py": Path(__file__), "timeout_s": 90, "code": 0}
+    options = {"env": env, "train_py": Path(__file__), "timeout_s": 90, "code": 0}
     launcher.run(str(call), n=n, nodes=nodes, **options)
     return [pickle.loads(Path(f"{call}{rank}").read_bytes()) for rank in range(n)]
 
 
-def bytes_received() -> int:
+def in_workers(n, local_world_size=None):
+    """Let each of n workers run a test, which has no arguments. It passes if it does on all of them."""
+
+    def decorate(body):
+        def test(launcher):
+            run_workers(launcher, n, body, local_world_size=local_world_size)
+
+        test.body, body.__qualname__ = body, f"{body.__name__}.body"  # where pickle finds it
+        return test
+
+    return decorate
+
+
+def bytes_received():
     """Return how many bytes have arrived at this process's TCP connections."""
     total = 0
     for fd in connections():

@@ -17,22 +17,14 @@ VERSION = torch.__version__.partition("+")[0]
 PIP = f"pip install torch=={VERSION}+cu126 --index-url https://download.pytorch.org/whl/cu126"
 
 
-def pretend(version=12040, device=os.devnull):
+def pretend(version=12040, device=os.devnull, change=setattr):
     """Let this process find a device, a driver of this version, and a torch that has been built for CUDA 13.0."""
     driver = SimpleNamespace(cuDriverGetVersion=lambda found: setattr(found._obj, "value", version))
-    changes = [(torch.version, "cuda", "13.0"), (ctypes, "CDLL", lambda _: driver)]
-    for module, name, value in [*changes, (glob, "glob", lambda _: [device])]:
-        setattr(module, name, value)
+    change(torch.version, "cuda", "13.0")
+    change(ctypes, "CDLL", lambda _: driver)
+    change(glob, "glob", lambda _: [device])
 
 
-@pytest.fixture
-def pretends(monkeypatch):
-    """Undoes `pretend` after the test."""
-    for module, name in ((torch.version, "cuda"), (ctypes, "CDLL"), (glob, "glob")):
-        monkeypatch.setattr(module, name, getattr(module, name))
-
-
-@pytest.mark.usefixtures("pretends")
 @pytest.mark.parametrize(
     ("version", "device", "visible", "parts"),
     [
@@ -45,16 +37,15 @@ def pretends(monkeypatch):
         (12040, os.devnull, "-1", []),
     ],
 )
-def test_old_driver_is_explained_where_a_gpu_could_be_used(version, device, visible, parts):
-    pretend(version, device)
+def test_old_driver_is_explained_where_a_gpu_could_be_used(monkeypatch, version, device, visible, parts):
+    pretend(version, device, monkeypatch.setattr)
     said = explain_old_driver(visible)
     assert bool(said) == bool(parts)
     assert [part for part in parts if part not in said] == []
 
 
-@pytest.mark.usefixtures("pretends")
 def test_script_that_takes_the_processors_says_why(tmp_path, monkeypatch, capsys):
-    pretend()
+    pretend(change=monkeypatch.setattr)
     save_model(tmp_path / "model.pth")
     for visible in ("0", ""):
         monkeypatch.setenv("CUDA_VISIBLE_DEVICES", visible)

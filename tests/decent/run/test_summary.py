@@ -1,7 +1,6 @@
 """decent/run/summary.py: what a run is told before it starts."""
 
 import pytest
-from loguru import logger
 
 from config import load_config
 from decent.run.summary import warn_of_shared_cards
@@ -11,10 +10,7 @@ from decent.run.summary import warn_of_shared_cards
     ("topology", "island_size", "copies"),
     [("exp", 1, 4), ("exp", 2, 2), ("exp", 4, None), ("ring", 1, 2), ("alternating-exp-ring", 1, None)],
 )
-def test_islands_are_advised_where_workers_share_a_card(topology, island_size, copies):
+def test_islands_are_advised_where_workers_share_a_card(logged, topology, island_size, copies):
     overrides = [f"train.topology={topology}", f"train.island_size={island_size}"]
-    messages = []
-    sink = logger.add(messages.append, format="{message}")
     warn_of_shared_cards(16, 4, load_config("config/decent-gpt2-small.toml", overrides))
-    logger.remove(sink)
-    assert [f"parameters {copies} x through each" in message for message in messages] == [True] * bool(copies)
+    assert [f"parameters {copies} x through each" in message for message in logged] == [True] * bool(copies)

@@ -8,37 +8,27 @@ import termios
 import time
 
 import pytest
-from loguru import logger
 
 from decent.run import waits
 
 
-@pytest.fixture
-def said():
-    """Collects what is logged."""
-    lines = []
-    sink = logger.add(lambda line: lines.append(line.rstrip("\n")), format="{message}")
-    yield lines
-    logger.remove(sink)
-
-
-def test_only_what_lasts_is_announced(said, monkeypatch):
+def test_only_what_lasts_is_announced(logged, monkeypatch):
     monkeypatch.setattr(waits, "PATIENCE_S", 0.5)
     for what in ("short", "long", "last"):
         waits.announce(what)
         time.sleep(1 if what == "long" else 0)
     waits.announce(None)
     time.sleep(0.7)
-    assert said == ["long"]
+    assert logged == ["long"]
 
 
 @pytest.mark.parametrize(("batch_s", "line"), [(10, ["Evaluating takes about 16 min"]), (0.1, [])])
-def test_one_line_says_how_long_an_evaluation_takes(said, monkeypatch, batch_s, line):
+def test_one_line_says_how_long_an_evaluation_takes(logged, monkeypatch, batch_s, line):
     """The first batch, which takes ten times as long as the others, does not count."""
     times_s = iter([0, 0, *(batch_s * (10 + i) for i in range(100))])
     monkeypatch.setattr(time, "monotonic", lambda: next(times_s))
     assert [*waits.show_progress(range(100), "Evaluating", total=100)] == [*range(100)]
-    assert said == line
+    assert logged == line
 
 
 @pytest.mark.parametrize("columns", [0, 80])
