@@ -37,14 +37,8 @@ def test_all_workers_start_with_the_weights_of_transformers(launcher, tmp_path, 
 def test_losses_before_fine_tuning_count_and_the_same_command_resumes(launcher, tmp_path, tmp_path_factory):
     """A model that training makes worse is not called the best one. Two seeds are validated on the same text."""
     shutil.copytree(launcher.compare_with().dir, base := tmp_path_factory.mktemp("base") / "run")
-    worse = (
-        f"init_from={base}",
-        *("model.n_heads=None", "model.n_embd=None"),  # it has others than the defaults
-        "train.lr_schedule.lr=1",
-        "train.seed=7",
-        "log.eval_steps=1",
-        "train.micro_batch_size=2",
-    )
+    worse = [f"init_from={base}", "model.n_heads=None", "model.n_embd=None"]  # it has others than the defaults
+    worse += ["train.lr_schedule.lr=1", "train.seed=7", "log.eval_steps=1", "train.micro_batch_size=2"]
     hasty = "from decent.run import waits; waits.PATIENCE_S = waits.WORTH_SAYING_S = 0"
     first = run_in(tmp_path, launcher, *worse, "train.n_steps=5", first=hasty, code=0)
     assert [metrics["step"] for metrics in first.metrics] == [0, 5]

@@ -92,12 +92,7 @@ def write_wheel(folder, version):
 
 @pytest.mark.timeout(300)
 def test_scripts_change_no_package_of_a_users_environment(tmp_path):
-    env = {
-        "PATH": os.environ["PATH"],
-        "PIP_NO_INDEX": "1",
-        "PIP_FIND_LINKS": str(tmp_path),
-        "PIP_CONFIG_FILE": os.devnull,
-    }
+    env = {"PATH": os.environ["PATH"], "PIP_NO_INDEX": "1", "PIP_FIND_LINKS": tmp_path, "PIP_CONFIG_FILE": os.devnull}
     for version in ("1", "2"):
         write_wheel(tmp_path, version)
     (tmp_path / "requirements.txt").write_text("demo==2")

@@ -58,17 +58,13 @@ def test_first_start_tells_of_a_slow_worker_in_another_node(launcher, tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("shares", "nodes", "message"),
+    ("shares", "message"),
     [
-        ("[3,1]", 2, "each worker: 3, 3, 1, 1"),
-        ("[1,2,3,2]", 2, "each worker: 1, 2, 3, 2"),
-        (
-            "[3,1,1]",
-            2,
-            "[3, 1, 1] has 3 numbers: this run needs 4 numbers, one for each worker, or 2, one for each node",
-        ),
+        ("[3,1]", "each worker: 3, 3, 1, 1"),
+        ("[1,2,3,2]", "each worker: 1, 2, 3, 2"),
+        ("[3,1,1]", "[3, 1, 1] has 3 numbers: this run needs 4 numbers, one for each worker, or 2, one for each node"),
     ],
 )
-def test_shares_are_numbers_by_node_or_worker(launcher, shares, nodes, message):
-    run = launcher.run(f"train.shares={shares}", "train.n_steps=3", n=4, nodes=nodes)
+def test_shares_are_numbers_by_node_or_worker(launcher, shares, message):
+    run = launcher.run(f"train.shares={shares}", "train.n_steps=3", n=4, nodes=2)
     assert message in run.errors[0]

@@ -43,24 +43,17 @@ def test_single_run_shows_both_losses_and_its_method(tmp_path):
     assert legend(fig) == [f"{tmp_path.name}/mine, exp, accumadamw: 4.000", "training loss"]
 
 
-@pytest.mark.parametrize(
-    ("settings", "labels"),
-    [
-        (
-            [
-                "train.topology=ring",
-                "train.topology=complete",
-                "train.backend=pytorchddp",
-                "train.lr_schedule.lr=0.002",
-            ],
-            ["ring, lr=0.001", "complete, lr=0.001", "pytorchddp, lr=0.001", "exp, lr=0.002"],
-        ),
-        # A setting is named unless it is a method; how often a run is evaluated is none.
-        (["log.eval_steps=7", "init_from=log/a", "train.topology=ring"], ["exp", "exp, init_from=log/a", "ring"]),
-    ],
-)
+LABELS = {  # of runs with one setting each. A setting is named unless it is a method; keys of [log] are none.
+    "train.topology=ring train.topology=complete train.backend=pytorchddp train.lr_schedule.lr=0.002": (
+        ["ring, lr=0.001", "complete, lr=0.001", "pytorchddp, lr=0.001", "exp, lr=0.002"]
+    ),
+    "log.eval_steps=7 init_from=log/a train.topology=ring": ["exp", "exp, init_from=log/a", "ring"],
+}
+
+
+@pytest.mark.parametrize(("settings", "labels"), LABELS.items())
 def test_labels_hold_what_differs(tmp_path, settings, labels):
-    runs = [plot.read_run(write_run(tmp_path / f"{i}", setting)) for i, setting in enumerate(settings)]
+    runs = [plot.read_run(write_run(tmp_path / f"{i}", setting)) for i, setting in enumerate(settings.split())]
     assert plot.label_runs(runs) == [f"{tmp_path.name}/{i}, {label}" for i, label in enumerate(labels)]
 
 
