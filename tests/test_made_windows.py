@@ -1,10 +1,13 @@
 """Windows that no file holds: an example of arithmetic takes the place of the corpus in train.py."""
 
+import re
+
 import numpy as np
 import pytest
 
 from data.loader import TokenError, WindowDataset
 from data.vocabulary import OwnEncoding
+from scripts import sample
 from tests.checkpoints import assert_equal, rewind, run_in, saved_states
 from tests.launcher import timeless
 
@@ -21,7 +24,7 @@ class Sums(WindowDataset):
         return np.stack([a, b, (a + b) % 10], axis=1)
 
 
-def test_windows_of_a_function_are_trained_on_and_resumed(launcher, tmp_path):
+def test_windows_of_a_function_are_trained_on_and_resumed(launcher, tmp_path, capsys):
     own = "lambda _, *args, vocab_size: tests.test_made_windows.Sums(*args[:2], vocab_size=vocab_size)"
     first = f"import tests.test_made_windows; data.loader.TokenDataset = {own}"
     options = {"n": 2, "code": 0, "first": first}
@@ -31,6 +34,8 @@ def test_windows_of_a_function_are_trained_on_and_resumed(launcher, tmp_path):
     resumed = run_in(rewind(whole, tmp_path / "log", to_step=5), launcher, *OPTIONS, **options)
     assert timeless(resumed) == timeless(whole)
     assert_equal(saved_states(resumed), saved_states(whole))
+    assert sample.main([str(whole.dir), "--tokens=2"]) == 0
+    assert re.fullmatch(r"0\d\d\n", capsys.readouterr().out)  # the token that it begins with is shown
 
 
 def test_other_windows_are_another_corpus(monkeypatch):

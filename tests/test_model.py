@@ -38,14 +38,8 @@ def logits_of(model, idx):
 @pytest.fixture(scope="module")
 def reference():
     torch.manual_seed(0)
-    cfg = GPT2Config(
-        vocab_size=TINY.vocab_size,
-        n_positions=CONTEXT,
-        n_embd=TINY.n_embd,
-        n_layer=TINY.n_layers,
-        n_head=TINY.n_heads,
-        initializer_range=0.2,  # ten times GPT-2's, so that attention and GELU matter
-    )
+    sizes = {"n_embd": TINY.n_embd, "n_layer": TINY.n_layers, "n_head": TINY.n_heads, "n_positions": CONTEXT}
+    cfg = GPT2Config(**sizes, vocab_size=TINY.vocab_size, initializer_range=0.2)  # so that attention and GELU matter
     model = GPT2LMHeadModel(cfg).eval()
     for name, p in model.named_parameters():
         if name.endswith("bias"):
@@ -131,8 +125,12 @@ def test_a_sequence_above_the_context_is_an_error():
 def test_greedy_sampling_takes_the_most_likely_token(reference, top_k):
     """Each token is compared with a pass over the text, which goes on from half a context before the last positions."""
     model = with_weights_of(reference)
-    model.wpe.weight.data[-3:] = math.nan
     idx = seen = tokens(2, 3)
+    assert model.usable_length == CONTEXT  # a short context has no position to spare
+    model.usable_length = CONTEXT - 3
+    fits = continued(model, idx, CONTEXT - 2, temperature=0.0)
+    assert torch.equal(fits[:, 3:], logits_of(model, fits[:, :-1]).argmax(dim=-1)[:, 2:])  # so nothing is dropped
+    model.wpe.weight.data[-3:] = math.nan
     out = continued(model, idx, 2 * CONTEXT, temperature=0.0 if top_k is None else 1.0, top_k=top_k)
     for _ in range(2 * CONTEXT):
         seen = seen if seen.shape[1] <= CONTEXT - 3 else seen[:, -CONTEXT // 2 :]

@@ -47,10 +47,11 @@ def test_overlapping_windows_need_no_last_positions(tmp_path, capsys):
     """There distilgpt2 expects the end of a text, whatever its context is."""
     save_model(tmp_path / "best_model.pth", vocab_size=50257)
     saved = torch.load(tmp_path / "best_model.pth", weights_only=True)
+    saved["model"]["wpe.weight"], saved["context_length"] = torch.zeros(64, 8), 64
     saved["model"]["wpe.weight"][-4:] = math.nan
     torch.save(saved, tmp_path / "best_model.pth")
     (tmp_path / "a.txt").write_text("The rain falls on the river and the mill. " * 9)
-    for stride, said in ((5, "in windows of 12 tokens"), (16, "nan nats")):
+    for stride, said in ((5, "in windows of 56 tokens"), (64, "nan nats")):
         assert evaluate.main([str(tmp_path), str(tmp_path / "a.txt"), "--device=cpu", f"--stride={stride}"]) == 0
         assert said in capsys.readouterr().out
 
