@@ -75,6 +75,14 @@ class Topology:
             w[rank, list(self.group(round_, rank))] = self.weights(round_, rank)
         return w
 
+    def require_connected(self) -> None:
+        """Raise a ValueError if the workers would train several models, as rounds that are drawn may let them."""
+        reached = set(range(self.island_size))
+        while new := {i for group in {r[rank] for r in self.rounds for rank in reached} for i in group} - reached:
+            reached |= new
+        if apart := set(range(self.world_size)) - reached:
+            raise ValueError(f'"{self.name}" never brings the parameters of rank {min(apart)} to rank 0: add rounds')
+
     @cached_property
     def smallest_part(self) -> int:
         """Return how many parameters the smallest part has: a block for each shard."""
