@@ -4,6 +4,7 @@ import inspect
 from importlib import import_module
 from typing import TYPE_CHECKING
 
+from loguru import logger
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
@@ -52,4 +53,9 @@ def build_optimizer(
         groups[1]["params"] = [p for p in groups[1]["params"] if p in tables]
         groups.append(hidden)
     kind, offered = find_optimizer(cfg), {**dict(cfg), "lr": lr, "compile": compile, "fused": True}
-    return kind(groups, **{name: offered[name] for name in inspect.signature(kind).parameters if name in offered})
+    options = {name: offered[name] for name in inspect.signature(kind).parameters if name in offered}
+    given = ", ".join(f"{name}={value}" for name, value in cfg if name in options)
+    changed = cfg.model_dump(exclude_defaults=True, exclude={"name", "betas", "embedding_lr_factor", "embedding_beta2"})
+    ignored = f"; without effect: {', '.join(sorted(names))}" if (names := changed.keys() - options) else ""
+    logger.info(f"{kind.__name__}({given}); token embedding: lr x {factor:g}, betas={groups[0]['betas']}{ignored}")
+    return kind(groups, **options)

@@ -7,6 +7,7 @@ from loguru import logger
 
 from decent.run import Config
 from decent.runtime_model import plan_rounds
+from decent.topology import count_moment_parts
 
 if TYPE_CHECKING:
     from decent.run.start import Run
@@ -30,6 +31,12 @@ def log_setup(run: "Run", gpt: Any) -> None:
     logger.info(f"Global batch: {size}; each worker: {each}, of which {run.rows} at a time")
     if train.backend == "decentdp":
         warn_of_shared_cards(world.world_size, n_local, cfg)
+    elif train.topology or train.average_moments_every != type(train)().average_moments_every:
+        logger.info(f"train.topology and train.average_moments_every are without effect on {train.backend}")
+    if train.averages_moments and world.world_size > 1:
+        period = len(plan_rounds(world.world_size, n_local, train.workers_per_island(n_local), train.topology))
+        n_parts = count_moment_parts(train.average_moments_every, 1, period)
+        logger.info(f"Workers average up to 1/{n_parts} of the momentum in a step; the topology's period is {period}")
 
 
 def warn_of_shared_cards(n: int, n_local: int, cfg: Config) -> None:
