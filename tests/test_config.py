@@ -25,9 +25,6 @@ def error(tmp_path, text="", *overrides):
     return str(caught.value)
 
 
-# --- Errors: one line with the file, the key, the value and what would work ---
-
-
 @pytest.mark.parametrize(
     ("text", "parts"),
     [
@@ -98,9 +95,6 @@ def test_invalid_overrides_are_refused_in_one_line(tmp_path, override, parts):
     assert [part for part in parts if part not in message] == [], message
 
 
-# --- Overrides ---
-
-
 @pytest.mark.parametrize(
     ("override", "key", "value"),
     [
@@ -135,9 +129,6 @@ def test_overrides_are_checked_together_with_the_file(tmp_path):
     assert load(tmp_path, "[train]\nn_steps = 1000", "train.n_steps=3000").train.n_steps == 3000
 
 
-# --- Defaults ---
-
-
 def test_configuration_md_is_what_the_script_prints():
     is_current = (ROOT / "docs/configuration.md").read_text() == page()
     assert is_current, "run `python scripts/print_configuration.py >docs/configuration.md`"
@@ -151,9 +142,6 @@ def test_data_dir_and_betas_follow_other_keys_unless_given(tmp_path):
             assert (cfg.data_dir, cfg.train.optim.betas) == expected
 
 
-# --- Paths ---
-
-
 @pytest.mark.parametrize("key", ["log_dir", "data_dir", "checkpoint", "init_from"])
 def test_only_a_leading_tilde_of_a_path_is_expanded(tmp_path, monkeypatch, key):
     monkeypatch.setenv("HOME", "/home/me")
@@ -165,9 +153,6 @@ def test_only_a_leading_tilde_of_a_path_is_expanded(tmp_path, monkeypatch, key):
         assert message.startswith(f"{tmp_path / 'c.toml'}: {key} = '{path}': ")
         assert "is not expanded" in message or "is not the home of a user" in message
         assert error(tmp_path, "", f"{key}={path}") == message
-
-
-# --- The loaded configuration ---
 
 
 def test_to_toml_holds_every_key_that_is_not_none(tmp_path):
