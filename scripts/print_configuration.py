@@ -1,6 +1,6 @@
-"""Print docs/configuration.md: every key of config.py with its values, default and meaning.
+"""Print docs/configuration.md, the reference of every key in config.py.
 
-Run it after every change of a key: python scripts/print_configuration.py >docs/configuration.md
+Run this after changing a key: python scripts/print_configuration.py >docs/configuration.md
 """
 
 import json
@@ -16,45 +16,75 @@ from config import BACKENDS, Config, Section
 
 HEAD = """# Configuration
 
-A TOML file, checked before anything starts: an unknown key is an error. `key=value` after the file on the command line
-changes a key, with dots for tables: `train.lr_schedule.lr=1e-3`. `key=None` unsets a key.
-In `log_dir`, `data_dir`, `checkpoint` and `init_from` a leading `~` is expanded; `$NAME` is refused.
+A run is configured by a TOML file, followed by any number of `key=value` overrides:
 
-This page is printed from `config.py` by `python scripts/print_configuration.py`."""
-IGNORED = ("topology", "average_moments_every")  # by backends other than decentdp
+    python train.py config/quickstart.toml train.n_steps=100 train.lr_schedule.lr=1e-3
+
+The configuration is validated before training starts. Unknown keys, invalid values and conflicting keys are reported
+together, in one line. [The method](method.md) explains the concepts behind the `[train]` keys.
+
+## Command-line overrides
+
+| To | Write |
+|---|---|
+| Set a key in a table | `train.optim.name=muon` (strings need no quotes) |
+| Set a list | `train.shares=3,1` or `"train.shares=[3, 1]"` |
+| Restore a key's default | `train.micro_batch_size=None` (in a file, omit the key) |
+| Switch the backend | `train.backend=diloco` (the file's keys that only its own backend has are dropped) |
+
+In `log_dir`, `data_dir`, `checkpoint` and `init_from`, a leading `~` is expanded. An environment variable such as
+`$SCRATCH` is an error unless the shell expands it first.
+
+The tables below are generated from `config.py` by `python scripts/print_configuration.py`."""
+
+GOSSIP_KEYS = ("topology", "average_moments_every")  # Backends that do not gossip ignore these.
+BOUND_SIGNS = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
 
 
 def tables(section: Section, name: str = "") -> Iterator[str]:
-    """Yield the lines of a table's own keys, then the lines of the tables in it."""
-    inner: dict[str, Section] = {}
-    heading = f"`[{name}]`" if name else "Before the first table"
-    rows: dict[str, list[str]] = {heading: []}
+    """Yield the Markdown lines for the keys of a TOML table, and then for the tables nested in it."""
+    heading = f"`[{name}]`" if name else "Top-level keys"
+    rows_by_heading: dict[str, list[str]] = {heading: []}
+    nested: dict[str, Section] = {}
+
     for key, schema in type(section).model_json_schema()["properties"].items():
         default = getattr(section, key)
         if isinstance(default, Section):
-            inner[key] = default
+            nested[key] = default
             continue
-        users = ["decentdp"] if key in IGNORED else [name for name, facts in BACKENDS.items() if key in facts.keys]
-        title = heading + (f", with `backend = {' or '.join(map(json.dumps, users))}` only" if users else "")
-        shown = "None" if default is None else json.dumps(default)
-        rows.setdefault(title, []).append(f"| `{key}` | {values(schema)} | `{shown}` | {schema['description']} |")
-    for title, lines in rows.items():
-        yield from ["", f"## {title}", "", "| key | values | default | meaning |", "|---|---|---|---|", *lines]
-    for key, table in inner.items():
-        yield from tables(table, f"{name}.{key}".lstrip("."))
+        shown_default = "unset" if default is None else f"`{json.dumps(default)}`"
+        row = f"| `{key}` | {values(schema)} | {shown_default} | {schema['description']} |"
+        rows_by_heading.setdefault(heading + _backend_note(key), []).append(row)
+
+    for title, rows in rows_by_heading.items():
+        yield from ["", f"## {title}", "", "| Key | Values | Default | Description |", "|---|---|---|---|", *rows]
+    for key, table in nested.items():
+        yield from tables(table, f"{name}.{key}" if name else key)
+
+
+def _backend_note(key: str) -> str:
+    """Return the suffix of the heading for a key that only some backends use, or else an empty string."""
+    backends = [
+        f'"{backend}"'
+        for backend, facts in BACKENDS.items()
+        if key in facts.keys or (facts.gossips and key in GOSSIP_KEYS)
+    ]
+    return f", with `backend = {' or '.join(backends)}` only" if backends else ""
 
 
 def values(schema: dict[str, Any]) -> str:
     """Return the type and bounds of a key, from its JSON schema."""
     if "anyOf" in schema:
         return " or ".join(values(choice) for choice in schema["anyOf"] if choice["type"] != "null")
-    if choices := schema.get("enum", [schema["const"]] if "const" in schema else []):
-        return ", ".join(f'`"{choice}"`' for choice in choices)
-    kind: str = schema["type"]
-    if kind == "array":
-        kind = "two numbers" if "maxItems" in schema else "numbers"
-    signs = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
-    return ", ".join([kind, *(f"{sign} {schema[name]}" for name, sign in signs.items() if name in schema)])
+    if "const" in schema:
+        return f'`"{schema["const"]}"`'
+    if "enum" in schema:
+        return ", ".join(f'`"{choice}"`' for choice in schema["enum"])
+    if schema["type"] == "array":
+        return "list of two numbers" if "maxItems" in schema else "list of numbers"
+
+    bounds = [f"{sign} {schema[bound]}" for bound, sign in BOUND_SIGNS.items() if bound in schema]
+    return f"{schema['type']} {' and '.join(bounds)}".strip()
 
 
 def page() -> str:

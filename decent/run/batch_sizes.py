@@ -1,0 +1,36 @@
+"""Batch size arithmetic, in sequences: global batch -> local batch of a worker -> micro-batches."""
+
+
+def local_batch_size(global_batch_size: int, world_size: int) -> int:
+    """Return the batch size of each worker when the global batch is split equally."""
+    size, remainder = divmod(global_batch_size, world_size)
+    if remainder:
+        suggestion = max(size, 1) * world_size
+        raise ValueError(
+            f"train.global_batch_size = {global_batch_size} is not divisible by {world_size} workers: "
+            f"use a multiple of {world_size}, such as {suggestion}"
+        )
+    return size
+
+
+def choose_micro_batch_size(batch_size: int, limit: int | None) -> int:
+    """Return the micro-batch size for a local batch: at most `limit`, or the whole batch if there is no limit.
+
+    Equal micro-batches are preferred, because torch.compile builds kernels for every shape, unless that would double
+    the number of gradient accumulation steps.
+    """
+    min_accum_steps = _ceil_div(batch_size, limit or batch_size)
+
+    for accum_steps in range(min_accum_steps, 2 * min_accum_steps):
+        if batch_size % accum_steps == 0:
+            return batch_size // accum_steps
+    return _ceil_div(batch_size, min_accum_steps)
+
+
+def count_accumulation_steps(batch_size: int, micro_batch_size: int) -> int:
+    """Return the number of forward and backward passes that a local batch takes."""
+    return _ceil_div(batch_size, micro_batch_size)
+
+
+def _ceil_div(a: int, b: int) -> int:
+    return (a + b - 1) // b
