@@ -1,13 +1,14 @@
-"""Muon: hidden matrices move by their orthogonalised momentum, all other parameters by AdamW.
+"""Muon: hidden weight matrices follow their orthogonalized momentum, and all other parameters use AdamW.
 
-Sources: Jordan et al. 2024, "Muon: An optimizer for hidden layers in neural networks"; Liu et al. 2025, "Muon is
-Scalable for LLM Training" (arXiv 2502.16982), from which an update has the size of AdamW's, so that its rates fit.
+Sources: Jordan et al. 2024, "Muon: An optimizer for hidden layers in neural networks". The update is scaled to the size
+of AdamW's, so that AdamW's learning rates carry over, as in Liu et al. 2025, "Muon is Scalable for LLM Training" (arXiv
+2502.16982).
 """
 
 import math
 from collections import defaultdict
 from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -16,38 +17,63 @@ from torch.optim.optimizer import ParamsT
 
 from .base import PlainOptimizer
 
-LONGEST = 4  # steps of AdamW, at most, as a multiple of the longest that one worker's own gradients can lead to
+# After momentum averaging, an AdamW step may be at most this many times the largest that local gradients can produce.
+LONGEST = 4
 
 
 def orthogonalize(m: Tensor) -> Tensor:
-    """Return about U V^T of matrices m = U S V^T, (..., rows, columns): singular values from 0.7 to 1.2.
+    """Return approximately U V^T for matrices m = U S V^T, (..., rows, columns).
 
-    Five steps of a Newton-Schulz iteration whose coefficients grow small values fast, and do not converge to 1.
+    This runs five Newton-Schulz iterations, X <- a X + (b A + c A^2) X with A = X X^T. The coefficients grow small
+    singular values quickly instead of converging, so the result has singular values between about 0.7 and 1.2.
     """
-    wide = m.mT if m.shape[-2] > m.shape[-1] else m
-    x = wide.reshape(-1, *wide.shape[-2:])  # baddbmm takes a batch, and adds in the kernel of its product
+    a = 3.4445
+    b = -4.775
+    c = 2.0315
+
+    # A is smaller for a wide matrix. The batch dimension is for baddbmm, which fuses each product with its sum.
+    is_tall = m.shape[-2] > m.shape[-1]
+    wide = m.mT if is_tall else m
+    x = wide.reshape(-1, *wide.shape[-2:])
+
     x = x / (x.norm(dim=(-2, -1), keepdim=True) + 1e-7)
     for _ in range(5):
-        s = x @ x.mT
-        s = torch.baddbmm(s, s, s, beta=-4.775, alpha=2.0315)
-        x = torch.baddbmm(x, s, x, beta=3.4445)
+        gram = x @ x.mT
+        gram = torch.baddbmm(gram, gram, gram, beta=b, alpha=c)  # b A + c A^2
+        x = torch.baddbmm(x, gram, x, beta=a)
+
     x = x.view(wide.shape)
-    return x.mT if wide is not m else x
+    return x.mT if is_tall else x
 
 
 def largest_ratio(beta1: float, beta2: float) -> float:
-    """Return the largest |m| / sqrt(v) of AdamW's moments that one worker's own gradients can lead to.
+    """Return the largest |m| / sqrt(v) that AdamW's moments can reach when both come from the same gradients.
 
-    By the inequality of Cauchy and Schwarz: |sum_k a_k g_k| <= sqrt(sum_k a_k^2 / b_k) sqrt(sum_k b_k g_k^2).
+    It follows from the Cauchy-Schwarz inequality: |sum_k a_k g_k| <= sqrt(sum_k a_k^2 / b_k) sqrt(sum_k b_k g_k^2).
     """
-    return (1 - beta1) / math.sqrt((1 - beta2) * (1 - beta1**2 / beta2)) if beta1**2 < beta2 else 1e30
+    if beta1**2 >= beta2:
+        return 1e30  # The ratio is unbounded. Infinity would give NaN when it is multiplied by v = 0.
+    return (1 - beta1) / math.sqrt((1 - beta2) * (1 - beta1**2 / beta2))
+
+
+def _has_fast_bfloat16(tensor: Tensor) -> bool:
+    """Return whether a tensor is on a GPU with native bfloat16. Older GPUs and many CPUs emulate it slowly."""
+    return tensor.is_cuda and torch.cuda.is_bf16_supported(including_emulation=False)
+
+
+class _Matrix(NamedTuple):
+    """Views of one matrix that is orthogonalized on its own."""
+
+    weight: Tensor
+    grad: Tensor
+    momentum: Tensor
 
 
 class Muon(PlainOptimizer):
-    """Muon for groups with hidden = True, AdamW for the others, both with decoupled weight decay.
+    """Muon for parameter groups with hidden=True, and AdamW for the others. Both use decoupled weight decay.
 
-    A matrix with three times as many rows as columns holds three: a transformer's queries, keys and values. State of a
-    parameter: exp_avg, and for AdamW step and exp_avg_sq.
+    A weight with three times as many rows as columns is treated as three matrices: a fused query, key and value
+    projection. The state of a parameter is exp_avg, plus step and exp_avg_sq under AdamW.
     """
 
     def __init__(
@@ -59,55 +85,96 @@ class Muon(PlainOptimizer):
         weight_decay: float = 0.1,
         momentum: float = 0.95,
     ) -> None:
-        defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay, "momentum": momentum}
-        # By "fused" torch puts a loaded "step" on the device of its parameter, not on the CPU.
-        super().__init__(params, {**defaults, "hidden": False, "fused": True})
+        defaults = {
+            "lr": lr,
+            "betas": betas,
+            "eps": eps,
+            "weight_decay": weight_decay,
+            "momentum": momentum,
+            "hidden": False,
+            "fused": True,  # This makes load_state_dict put "step" on its parameter's device instead of the CPU.
+        }
+        super().__init__(params, defaults)
 
-    def _step_(self, group: dict[str, Any], keep: float | Tensor) -> None:
-        params = [p for p in group["params"] if p.grad is not None]
-        for p in params:
-            self._state_of(p, group)
-        if params and group["hidden"]:
-            self._muon_(params, group, keep)
-        elif params:
-            self._adamw_(params, group)
+    @torch.no_grad()
+    def limit_moments_(self, changed: Callable[[Tensor], Tensor] = lambda tensor: tensor) -> None:
+        """Clamp AdamW's momentum after averaging.
+
+        The average gives momentum to the embeddings of tokens that this worker has rarely seen. Their local second
+        moment is tiny, so the step m / sqrt(v) would be huge.
+        """
+        for group in self.param_groups:
+            if group["hidden"]:
+                continue
+            max_ratio = LONGEST * largest_ratio(*group["betas"])
+            for p in group["params"]:
+                state = self._state_of(p, group)
+                limit = changed(state["exp_avg_sq"]).sqrt().mul_(max_ratio)
+                changed(state["exp_avg"]).clamp_(-limit, limit)
 
     def _state_of(self, p: Tensor, group: dict[str, Any]) -> dict[str, Any]:
         state = super()._state_of(p, group)
         if not group["hidden"] and "step" not in state:
-            state |= {"exp_avg_sq": torch.zeros_like(p), "step": torch.zeros((), device=p.device)}
+            state["exp_avg_sq"] = torch.zeros_like(p)
+            state["step"] = torch.zeros((), device=p.device)
         return state
 
-    @torch.no_grad()
-    def limit_moments_(self, changed: Callable[[Tensor], Tensor] = lambda tensor: tensor) -> None:
-        """Limit AdamW's first moments: the mean also moves tokens that this worker has hardly seen."""
-        for group in self.param_groups:
-            ratio = LONGEST * largest_ratio(*group["betas"])
-            for state in (self._state_of(p, group) for p in group["params"] if not group["hidden"]):
-                longest = changed(state["exp_avg_sq"]).sqrt().mul_(ratio)
-                changed(state["exp_avg"]).clamp_(-longest, longest)
+    def _step_(self, group: dict[str, Any], keep: float | Tensor) -> None:
+        params = [p for p in group["params"] if p.grad is not None]
+        if not params:
+            return
+        if group["hidden"]:
+            self._muon_step_(params, group, keep)
+        else:
+            self._adamw_step_(params, group)
 
-    def _muon_(self, params: list[Tensor], group: dict[str, Any], keep: float | Tensor) -> None:
-        by_shape: dict[torch.Size, list[tuple[Tensor, ...]]] = defaultdict(list)  # equal shapes in one product
+    def _muon_step_(self, params: list[Tensor], group: dict[str, Any], keep: float | Tensor) -> None:
+        lr = group["lr"]
+        beta = group["momentum"]
+
+        # Update the momentum, and collect the matrices by shape so that they can be orthogonalized in batches.
+        by_shape: dict[torch.Size, list[_Matrix]] = defaultdict(list)
         for p in params:
-            m, grad = self.state[p]["exp_avg"], p.grad
-            assert grad is not None
-            m.lerp_(grad, (1 - group["momentum"]) * keep)
-            parts = 3 if p.shape[-2] == 3 * p.shape[-1] else 1
-            for part in zip(*(t.chunk(parts, dim=-2) for t in (p, grad, m)), strict=True):
-                by_shape[part[0].shape].append(part)
-        for shape, members in by_shape.items():
-            # Nesterov's: the momentum as after another such gradient. Updates of one shape at a time, to save memory.
-            updates = torch.stack([grad.lerp(m, group["momentum"] * keep) for _, grad, m in members])
-            # On GPUs bfloat16 is exact enough, and fast; not every CPU computes in it.
-            directions = orthogonalize(updates.bfloat16() if updates.is_cuda else updates)
-            size = 0.2 * max(shape[-2:]) ** 0.5  # the root mean square of AdamW's updates is about 0.2
-            for (p, _, _), direction in zip(members, directions, strict=True):
-                p.mul_(1 - group["lr"] * group["weight_decay"] * keep).sub_(direction, alpha=group["lr"] * size)
+            assert p.grad is not None
+            momentum = self._state_of(p, group)["exp_avg"]
+            momentum.lerp_(p.grad, (1 - beta) * keep)
 
-    def _adamw_(self, params: list[Tensor], group: dict[str, Any]) -> None:
-        exp_avgs, exp_avg_sqs, steps = ([self.state[p][n] for p in params] for n in ("exp_avg", "exp_avg_sq", "step"))
-        grads, (beta1, beta2) = [p.grad for p in params if p.grad is not None], group["betas"]
-        options: Any = {name: group[name] for name in ("lr", "weight_decay", "eps")}
-        options |= {"fused": True, "amsgrad": False, "maximize": False, "found_inf": getattr(self, "found_inf", None)}
-        adamw(params, grads, exp_avgs, exp_avg_sqs, [], steps, beta1=beta1, beta2=beta2, **options)
+            is_fused_qkv = p.shape[-2] == 3 * p.shape[-1]
+            chunks = [tensor.chunk(3 if is_fused_qkv else 1, dim=-2) for tensor in (p, p.grad, momentum)]
+            for matrix in map(_Matrix, *chunks):
+                by_shape[matrix.weight.shape].append(matrix)
+
+        # Handling one shape at a time limits the temporary memory.
+        for shape, matrices in by_shape.items():
+            # Nesterov momentum looks ahead, as if the same gradient arrived once more.
+            updates = torch.stack([matrix.grad.lerp(matrix.momentum, beta * keep) for matrix in matrices])
+            if _has_fast_bfloat16(updates):
+                updates = updates.bfloat16()  # The iteration is approximate anyway.
+            directions = orthogonalize(updates)
+
+            # This scale gives the update a root mean square of about 0.2, like AdamW's.
+            scale = 0.2 * max(shape[-2:]) ** 0.5
+            for matrix, direction in zip(matrices, directions, strict=True):
+                matrix.weight.mul_(1 - lr * group["weight_decay"] * keep)
+                matrix.weight.sub_(direction, alpha=lr * scale)
+
+    def _adamw_step_(self, params: list[Tensor], group: dict[str, Any]) -> None:
+        states = [self._state_of(p, group) for p in params]
+        beta1, beta2 = group["betas"]
+        adamw(
+            params,
+            grads=[p.grad for p in params if p.grad is not None],
+            exp_avgs=[state["exp_avg"] for state in states],
+            exp_avg_sqs=[state["exp_avg_sq"] for state in states],
+            max_exp_avg_sqs=[],
+            state_steps=[state["step"] for state in states],
+            lr=group["lr"],
+            beta1=beta1,
+            beta2=beta2,
+            eps=group["eps"],
+            weight_decay=group["weight_decay"],
+            amsgrad=False,
+            maximize=False,
+            fused=True,
+            found_inf=getattr(self, "found_inf", None),  # The fused kernel skips the step by itself.
+        )

@@ -1,4 +1,4 @@
-"""Muon: the formula written out, torch's own within its rounding, and AdamW for what is no hidden matrix."""
+"""Muon against the SVD and torch.optim.Muon, and against AdamW for parameters that are not hidden matrices."""
 
 import subprocess
 import sys
@@ -6,6 +6,7 @@ import sys
 import pytest
 import torch
 from torch import nn
+from torch._subclasses import FakeTensorMode
 
 from config import ModelConfig, OptimConfig
 from model import GPT
@@ -33,7 +34,7 @@ def test_rank_one_and_zero_matrices_stay_what_they_are():
 
 
 @pytest.mark.parametrize("shape", [(4, 16), (16, 4), (8, 8)])
-def test_step_is_torchs_within_bfloat16(shape):
+def test_step_matches_torchs_muon_within_bfloat16_precision(shape):
     torch.manual_seed(0)
     ours, theirs = (nn.Parameter(torch.ones(shape)) for _ in range(2))
     a = Muon([{"params": [ours], "hidden": True}], lr=0.1)
@@ -46,7 +47,29 @@ def test_step_is_torchs_within_bfloat16(shape):
     torch.testing.assert_close(ours, theirs, rtol=0, atol=0.02 * 0.1 * max(shape) ** 0.5)
 
 
-def test_three_matrices_in_one_move_apart():
+@pytest.mark.parametrize(
+    ("device", "bfloat16", "expected"),
+    [("cuda", "native", torch.bfloat16), ("cuda", "emulated", torch.float32), ("cpu", "native", torch.float32)],
+)
+def test_only_gpus_with_native_bfloat16_multiply_in_it(monkeypatch, device, bfloat16, expected):
+    def is_bf16_supported(including_emulation=True):
+        return including_emulation or bfloat16 == "native"
+
+    def baddbmm(summand, left, right, **_):
+        dtypes.add(left.dtype)
+        return summand
+
+    dtypes = set()
+    monkeypatch.setattr(torch.cuda, "is_bf16_supported", is_bf16_supported)
+    monkeypatch.setattr(torch, "baddbmm", baddbmm)
+    with FakeTensorMode():  # Fake tensors have a device and a dtype, but need no GPU.
+        p = torch.ones(4, 8, device=device)
+        p.grad = torch.ones_like(p)
+        Muon([{"params": [p], "hidden": True}]).step()
+    assert dtypes == {expected}
+
+
+def test_query_key_and_value_are_orthogonalized_separately():
     def moved(grads):
         params = [nn.Parameter(torch.zeros_like(grad)) for grad in grads]
         for p, grad in zip(params, grads, strict=True):
@@ -85,14 +108,14 @@ def test_group_without_gradients_is_left_alone():
     assert torch.equal(p, torch.ones(2, 2))
 
 
-def test_moments_to_average_are_there_before_the_first_step():
+def test_momentum_exists_before_the_first_step():
     """A loss scaler may skip this step, and on some workers only."""
     params = [nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(2, 2))]
     optimizer = Muon([{"params": params[:1]}, {"params": params[1:], "hidden": True}])
     assert [m.tolist() for m in optimizer.first_moments()] == [[0] * 3, [[0] * 2] * 2]
 
 
-def test_optimizer_does_without_torchs_compiler():
+def test_optimizers_do_not_import_torchs_compiler():
     """Importing it takes as long as importing torch, in every worker."""
     make = "AccumAdamW([torch.ones(1)]).zero_grad(); Muon([torch.ones(1)]).step()"
     code = f"import sys, torch; from optim import AccumAdamW, Muon; {make}; assert 'torch._dynamo' not in sys.modules"
