@@ -1,4 +1,4 @@
-"""Optimizer and learning rate schedule; knows neither the model nor that there are other workers."""
+"""Optimizers and the learning rate schedule. This package depends on neither the model nor distributed training."""
 
 from .accum_adamw import AccumAdamW
 from .base import PlainOptimizer

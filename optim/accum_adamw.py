@@ -1,19 +1,20 @@
-"""AccumAdamW: AdamW whose moments move once per window of accum_steps steps, with the window-mean gradient.
+"""AccumAdamW: AdamW whose moments are updated once per window of accum_steps steps, from the window's mean gradient.
 
-For decentralized training: a worker's own gradient is n times noisier in variance than the mean over n workers, so
-its moments average over time what All-Reduce averages over workers. Parameters move in every step; this is not
-gradient accumulation. Source: "From Promise to Practice: Realizing High-performance Decentralized Training" (ICLR
-2025, arXiv 2410.11998).
+In decentralized training, a worker's local gradient has n times the variance of the mean over n workers. AccumAdamW
+averages over time instead, before a gradient enters the moments. This is not gradient accumulation: the parameters are
+still updated in every step.
 
-accum_adamw_ is the formula. Memory traffic bounds its speed: torch.compile makes one pass over memory of it; without
-a compiler it runs as it stands, on pieces that stay in the processor's cache from one operation to the next.
+Source: "From Promise to Practice: Realizing High-performance Decentralized Training" (ICLR 2025, arXiv 2410.11998).
+
+`accum_adamw_` is the whole algorithm. It is limited by memory bandwidth, and the rest of this file makes it fast:
+torch.compile fuses it into one pass over memory, and without a compiler it runs on chunks that fit in the CPU's cache.
 """
 
 import functools
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 from loguru import logger
@@ -22,31 +23,61 @@ from torch.optim.optimizer import ParamsT
 
 from .base import PlainOptimizer
 
-LINE = 16  # elements; a GPU loads several at once if the compiler knows that sizes are multiples of this
-SMALL_NUMEL = 4096  # smaller tensors are joined; a model without larger ones is not worth the compiler's start
-PIECE_NUMEL = 2**16  # elements of an eager piece on the CPU; 2**14 and 2**19 were half as fast
-GPU_PIECE_NUMEL = 2**22  # on a GPU launches cost more than memory traffic
+LINE = 16  # The compiled kernel works on (n, LINE) views. A known inner size lets a GPU use vector loads.
+SMALL_NUMEL = 4096  # Smaller tensors are concatenated. A model that has no larger one is not worth compiling for.
+PIECE_NUMEL = 2**16  # The chunk size in eager mode on a CPU. 2**14 and 2**19 were half as fast.
+GPU_PIECE_NUMEL = 2**22  # On a GPU, kernel launches cost more than memory traffic.
 
 MOMENTS = ("exp_avg", "exp_avg_sq", "accum_grad")
-Kernel = Callable[..., bool]  # accum_adamw_, compiled
-Row = Sequence[Tensor]  # a parameter, its exp_avg, exp_avg_sq, accum_grad and gradient, all of one shape
+Row = Sequence[Tensor]  # A parameter, its three MOMENTS and its gradient, all of the same shape.
+Kernel = Callable[..., bool]  # A compiled `accum_adamw_`.
+
+
+class _Scalars(NamedTuple):
+    """The hyperparameters of one step, in the order in which `accum_adamw_` unpacks them."""
+
+    decay: float  # 1 - lr * weight_decay
+    grad_weight: float  # 1 / accum_steps
+    beta1: float
+    beta2: float
+    eps: float
+    step_size: float  # lr / bias_correction1
+    sqrt_correction2: float  # sqrt(bias_correction2)
+    bias_ratio: float  # bias_correction2 / bias_correction1^2
+    mean_of: float
+    m_weight: float  # The weight of exp_avg in this step's first moment.
+
+
+_DECAY = _Scalars._fields.index("decay")
+_STEP_SIZE = _Scalars._fields.index("step_size")
 
 
 def accum_adamw_(row: Row, scalars: Sequence[float] | Tensor, ends_window: bool, is_mean: bool) -> bool:
-    """Make one step of AccumAdamW in place. Return whether torch.compile compiles this.
+    """Apply one AccumAdamW step in place. Return whether this call was compiled by torch.compile.
 
-    is_mean: exp_avg holds gradients of several workers. Then the second moment's noise counts as in their mean.
+    Args:
+        scalars: The values of `_Scalars`.
+        ends_window: Whether this is the last step of a window, which updates the stored moments.
+        is_mean: Whether exp_avg is averaged over several workers.
     """
     p, exp_avg, exp_avg_sq, accum_grad, grad = row
-    decay, share, beta1, beta2, eps, step_size, correction2, ratio, mean_of, kept = scalars
+    decay, grad_weight, beta1, beta2, eps, step_size, sqrt_correction2, bias_ratio, mean_of, m_weight = scalars
+
     p.mul_(decay)
-    accum_grad.add_(share * grad)
-    m = (kept * exp_avg).add_((1 - kept) * grad)  # temporary: frozen moments and the current gradient
+    accum_grad.add_(grad_weight * grad)
+
+    # This step uses temporary moments, which combine the stored ones with the current gradient.
+    m = (m_weight * exp_avg).add_((1 - m_weight) * grad)
     v = (beta2 * exp_avg_sq).addcmul_((1 - beta2) * grad, grad)
+
+    # v estimates signal plus noise. Reduce the noise to that of a mean over `mean_of` gradients, to match m.
     if is_mean:
-        signal = ratio * m * m
+        signal = bias_ratio * m * m
         v.sub_(signal).clamp_(min=0).div_(mean_of).add_(signal)
-    p.sub_(m.mul_(step_size).div_(v.sqrt_().div_(correction2).add_(eps)))
+
+    denominator = v.sqrt_().div_(sqrt_correction2).add_(eps)
+    p.sub_(m.mul_(step_size).div_(denominator))
+
     if ends_window:
         exp_avg.mul_(beta1).add_((1 - beta1) * accum_grad)
         exp_avg_sq.mul_(beta2).addcmul_((1 - beta2) * accum_grad, accum_grad)
@@ -55,16 +86,18 @@ def accum_adamw_(row: Row, scalars: Sequence[float] | Tensor, ends_window: bool,
 
 
 class AccumAdamW(PlainOptimizer):
-    """AccumAdamW with decoupled weight decay; accum_steps, the window of the moments, counts optimizer steps.
+    """AccumAdamW with decoupled weight decay.
 
-    accum_steps = 1 is AdamW. mean_of > 1 is for workers that average their `first_moments`: the noise in the second
-    moment then counts as in a mean of so many gradients. As one worker's, it would make steps too short. nesterov: a
-    step follows the first moment as it would be after another such gradient (Dozat 2016).
+    The state of a parameter is step (an int), exp_avg, exp_avg_sq and accum_grad. A parameter without a gradient is
+    skipped, and its step does not advance. A step that loss scaling skips changes no parameter, but counts toward the
+    window with a gradient of zero.
 
-    State of a parameter: step (int), and exp_avg, exp_avg_sq and accum_grad of its shape and dtype. A parameter without
-    a gradient is left alone, its step does not move. A step that loss scaling skips moves no parameter, and counts with
-    a gradient of 0. compile allows torch.compile, which takes seconds in the first step of a process; the log says what
-    is used.
+    Args:
+        accum_steps: The number of optimizer steps in a window. With 1, this is AdamW.
+        mean_of: For workers that average their `first_moments`: divide the noise in the second moment by this number.
+            A single worker's noise would make the steps too short.
+        nesterov: Use the first moment as it would be if the same gradient arrived once more (Dozat 2016).
+        compile: Allow torch.compile, which adds seconds to the first step of a process. The log says what is used.
     """
 
     def __init__(
@@ -80,118 +113,181 @@ class AccumAdamW(PlainOptimizer):
         nesterov: bool = False,
         compile: bool = True,
     ) -> None:
-        defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay, "accum_steps": accum_steps}
-        super().__init__(params, {**defaults, "mean_of": mean_of, "nesterov": nesterov})
-        self._compile = compile  # not in the groups: a checkpoint must not decide it
+        defaults = {
+            "lr": lr,
+            "betas": betas,
+            "eps": eps,
+            "weight_decay": weight_decay,
+            "accum_steps": accum_steps,
+            "mean_of": mean_of,
+            "nesterov": nesterov,
+        }
+        super().__init__(params, defaults)
         for group in self.param_groups:
-            _check(group)
+            _validate_group(group)
+
+        # This is kept out of the groups, because loading a checkpoint must not change it.
+        self._compile = compile
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**super().__getstate__(), "_compile": self._compile}  # Optimizer names what it copies
+        # Optimizer pickles and copies only the attributes that it knows.
+        return {**super().__getstate__(), "_compile": self._compile}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         super().__setstate__(state)
+        # Checkpoints from earlier versions lack these options.
         for group in self.param_groups:
-            group.setdefault("mean_of", 1)  # of an older version
+            group.setdefault("mean_of", 1)
             group.setdefault("nesterov", False)
 
-    def _step_(self, group: dict[str, Any], keep: float | Tensor) -> None:
-        rows: dict[Any, list[Row]] = defaultdict(list)  # by step: parameters that were skipped before lag behind
-        for p in group["params"]:
-            if p.grad is not None:
-                state = self._state_of(p, group)
-                state["step"] += 1
-                moments = [state[name] for name in MOMENTS]
-                rows[state["step"], p.device, p.dtype].append([p.detach(), *moments, p.grad])
-        has_large = any(p.numel() >= SMALL_NUMEL for g in self.param_groups for p in g["params"])
-        is_mean = group["mean_of"] > 1
-        for (step, device, dtype), members in rows.items():
-            kernel = _compile(self._compile, device, dtype, is_mean) if has_large else None
-            _update_(members, _scalars(group, step), keep, (step % group["accum_steps"] == 0, is_mean), kernel)
-
     def _state_of(self, p: Tensor, group: dict[str, Any]) -> dict[str, Any]:
-        if not self.state[p]:
-            self.state[p] |= {"step": 0, **{name: torch.zeros_like(p) for name in MOMENTS}}
-        return self.state[p]
+        state = self.state[p]
+        if not state:
+            state["step"] = 0
+            state.update({name: torch.zeros_like(p) for name in MOMENTS})
+        return state
+
+    def _step_(self, group: dict[str, Any], keep: float | Tensor) -> None:
+        # Parameters are updated together only if they are at the same step. One that has lacked a gradient lags behind.
+        batches: dict[tuple[int, torch.device, torch.dtype], list[Row]] = defaultdict(list)
+        for p in group["params"]:
+            if p.grad is None:
+                continue
+            state = self._state_of(p, group)
+            state["step"] += 1
+            moments = [state[name] for name in MOMENTS]
+            batches[state["step"], p.device, p.dtype].append([p.detach(), *moments, p.grad])
+
+        is_worth_compiling = any(p.numel() >= SMALL_NUMEL for g in self.param_groups for p in g["params"])
+        is_mean = group["mean_of"] > 1
+
+        for (step, device, dtype), rows in batches.items():
+            kernel = _compile(self._compile, device, dtype, is_mean) if is_worth_compiling else None
+            ends_window = step % group["accum_steps"] == 0
+            _update_(rows, _scalars(group, step), keep=keep, ends_window=ends_window, is_mean=is_mean, kernel=kernel)
 
 
-def _scalars(group: dict[str, Any], step: int) -> list[float]:
-    """Return 1 - lr wd, 1/s, b1, b2, eps, lr / c1, sqrt(c2), c2 / c1^2, mean_of, and what a step keeps of the moment.
+def _scalars(group: dict[str, Any], step: int) -> _Scalars:
+    """Return the scalars of a parameter group for its 1-based step."""
+    lr = group["lr"]
+    beta1, beta2 = group["betas"]
 
-    s is the window; the step is in window k, both from 1. c1 and c2 correct the bias of the moments.
-    """
-    s, lr, (beta1, beta2) = group["accum_steps"], group["lr"], group["betas"]
-    k = math.ceil(step / s)  # bias correction counts windows, not steps
-    kept = beta1**2 if group["nesterov"] else beta1  # b1 (b1 m + (1 - b1) g) + (1 - b1) g = b1^2 m + (1 - b1^2) g
-    c1, c2 = 1 - kept * beta1 ** (k - 1), 1 - beta2**k
-    corrected = lr / c1, math.sqrt(c2), c2 / c1**2
-    return [1 - lr * group["weight_decay"], 1 / s, beta1, beta2, group["eps"], *corrected, group["mean_of"], kept]
+    # Nesterov applies the momentum twice: b1 (b1 m + (1 - b1) g) + (1 - b1) g = b1^2 m + (1 - b1^2) g.
+    m_weight = beta1**2 if group["nesterov"] else beta1
+
+    # The moments change once per window, so the bias correction counts windows instead of steps.
+    window = math.ceil(step / group["accum_steps"])
+    bias_correction1 = 1 - m_weight * beta1 ** (window - 1)
+    bias_correction2 = 1 - beta2**window
+
+    return _Scalars(
+        decay=1 - lr * group["weight_decay"],
+        grad_weight=1 / group["accum_steps"],
+        beta1=beta1,
+        beta2=beta2,
+        eps=group["eps"],
+        step_size=lr / bias_correction1,
+        sqrt_correction2=math.sqrt(bias_correction2),
+        bias_ratio=bias_correction2 / bias_correction1**2,
+        mean_of=group["mean_of"],
+        m_weight=m_weight,
+    )
 
 
 def _update_(
-    rows: list[Row], scalars: list[float], keep: float | Tensor, options: tuple[bool, bool], kernel: Kernel | None
+    rows: list[Row], scalars: _Scalars, *, keep: float | Tensor, ends_window: bool, is_mean: bool, kernel: Kernel | None
 ) -> None:
-    """Update rows of one device and dtype by the compiled kernel, or eagerly in pieces."""
-    device, x = rows[0][0].device, scalars
+    """Update rows of one device and dtype, with the compiled kernel if there is one, or else eagerly in chunks."""
+    device = rows[0][0].device
     on_gpu = device.type == "cuda"
-    if kernel or isinstance(keep, Tensor):  # numbers would be compiled in; pinned memory is copied without a wait
-        x = torch.tensor(scalars, dtype=torch.float64, pin_memory=on_gpu).to(device, non_blocking=True)
+
+    # Python numbers would be compiled in as constants, and cannot depend on `keep` without a GPU synchronization.
+    values: _Scalars | Tensor = scalars
+    if kernel or isinstance(keep, Tensor):
+        values = torch.tensor(scalars, dtype=torch.float64, pin_memory=on_gpu).to(device, non_blocking=True)
         if isinstance(keep, Tensor):
-            x[0], x[5] = 1 - (1 - x[0]) * keep, x[5] * keep  # no decay and a step of no size
-    for row in _flatten(rows):
+            # keep is 0 if loss scaling skips this step: then neither decay nor update the parameters.
+            values[_DECAY] = 1 - (1 - values[_DECAY]) * keep
+            values[_STEP_SIZE] = values[_STEP_SIZE] * keep
+
+    chunk_numel = GPU_PIECE_NUMEL if on_gpu else PIECE_NUMEL
+    for row in _flat_rows(rows):
         if kernel:
-            # .data: without a trace of the tensor that it is a view of, whose shape would be compiled in.
-            kernel([t.view(-1, LINE).data for t in row], x, *options)
+            # `.data` hides the tensor that a view is based on, whose shape would otherwise be compiled in. It hides
+            # the write from autograd too, so the version counter is incremented by hand.
+            kernel([tensor.view(-1, LINE).data for tensor in row], values, ends_window, is_mean)
             torch.autograd.graph.increment_version(row[0])
         else:
-            pieces = (t.split(GPU_PIECE_NUMEL if on_gpu else PIECE_NUMEL) for t in row)
-            for piece in zip(*pieces, strict=True):
-                accum_adamw_(piece, x, *options)
+            for chunk in zip(*(tensor.split(chunk_numel) for tensor in row), strict=True):
+                accum_adamw_(chunk, values, ends_window, is_mean)
 
 
-def _flatten(rows: list[Row]) -> Iterator[Row]:
-    """Yield rows of 1-D tensors, of whole lines. Small ones are joined, and copied back once they are updated."""
-    others = []
+def _flat_rows(rows: list[Row]) -> Iterator[Row]:
+    """Yield rows of 1-D tensors whose length is a multiple of LINE, for the caller to update in place.
+
+    Small and irregular tensors are concatenated into one last row, which is copied back after the caller's update.
+    """
+    leftovers = []
     for row in rows:
         numel = row[0].numel()
-        if numel >= SMALL_NUMEL and numel % LINE == 0 and all(t.is_contiguous() for t in row):
-            yield [t.view(-1) for t in row]
+        if numel >= SMALL_NUMEL and numel % LINE == 0 and all(tensor.is_contiguous() for tensor in row):
+            yield [tensor.view(-1) for tensor in row]
         else:
-            others.append(row)
-    if others:
-        columns, sizes = [*zip(*others, strict=True)], [row[0].numel() for row in others]
-        padding = others[0][0].new_zeros(-sum(sizes) % (2 * LINE))  # torch.compile specialises on a single line
-        joined = [torch.cat([*(t.reshape(-1) for t in column), padding]) for column in columns]
-        yield joined
-        for column, flat in zip(columns[:-1], joined[:-1], strict=True):  # the gradients have not changed
-            parts = flat[: sum(sizes)].split(sizes)
-            torch._foreach_copy_(column, [part.view_as(t) for part, t in zip(parts, column, strict=True)])
+            leftovers.append(row)
+    if not leftovers:
+        return
+
+    # Pad to a multiple of two lines, because torch.compile would build a separate kernel for a single line.
+    sizes = [row[0].numel() for row in leftovers]
+    padding = leftovers[0][0].new_zeros(-sum(sizes) % (2 * LINE))
+    columns = list(zip(*leftovers, strict=True))
+    joined = [torch.cat([*(tensor.reshape(-1) for tensor in column), padding]) for column in columns]
+    yield joined
+
+    # The last column holds the gradients, which have not changed.
+    for column, flat in zip(columns[:-1], joined[:-1], strict=True):
+        updated = flat[: sum(sizes)].split(sizes)
+        torch._foreach_copy_(column, [new.view_as(old) for new, old in zip(updated, column, strict=True)])
 
 
 @functools.cache
 def _compile(allowed: bool, device: torch.device, dtype: torch.dtype, is_mean: bool) -> Kernel | None:
-    """Return accum_adamw_ compiled for rows of any number of lines, or None if that fails. Log what is used."""
-    kernel, reason = None, "compile = False"
-    if allowed:
+    """Return `accum_adamw_` compiled for tensors of any size, or None to run eagerly. Log which it is."""
+    kernel = None
+    if not allowed:
+        mode = "eager, since compile = False"
+    else:
         try:
-            kernel = torch.compile(accum_adamw_)
-            row = [torch.zeros(2**16, LINE, dtype=dtype, device=device) for _ in range(5)]
-            for t in row:
-                torch._dynamo.mark_dynamic(t, 0)  # one kernel for all sizes
-            ones = torch.ones(10, dtype=torch.float64, device=device)
-            works = all(kernel(row, ones, ends_window, is_mean) for ends_window in (False, True))
-            reason = "" if works else "torch.compile is switched off"
-        except Exception as error:  # whatever a missing or broken compiler leads to
-            reason = f"torch.compile fails: {(str(error).strip().splitlines() or [type(error).__name__])[0]}"
-    how = f"eager, since {reason}" if reason else "compiled"
-    logger.info(f"AccumAdamW: {how} ({device.type}, {str(dtype).removeprefix('torch.')})")
-    return None if reason else kernel
+            kernel = _build_kernel(device, dtype, is_mean)
+            mode = "compiled" if kernel else "eager, since torch.compile is switched off"
+        except Exception as error:  # A missing or broken compiler can raise almost anything.
+            lines = str(error).strip().splitlines() or [type(error).__name__]
+            mode = f"eager, since torch.compile fails: {lines[0]}"
+
+    logger.info(f"AccumAdamW: {mode} ({device.type}, {str(dtype).removeprefix('torch.')})")
+    return kernel
 
 
-def _check(group: dict[str, Any]) -> None:
+def _build_kernel(device: torch.device, dtype: torch.dtype, is_mean: bool) -> Kernel | None:
+    """Compile both branches of `accum_adamw_` on dummy tensors. Return None if torch.compile is switched off."""
+    kernel = torch.compile(accum_adamw_)
+
+    row = [torch.zeros(2**16, LINE, dtype=dtype, device=device) for _ in range(5)]
+    for tensor in row:
+        torch._dynamo.mark_dynamic(tensor, 0)
+    scalars = torch.ones(len(_Scalars._fields), dtype=torch.float64, device=device)
+
+    for ends_window in (False, True):
+        was_compiled = kernel(row, scalars, ends_window, is_mean)
+        if not was_compiled:
+            return None
+    return kernel
+
+
+def _validate_group(group: dict[str, Any]) -> None:
     for name in ("lr", "eps", "weight_decay"):
-        if not group[name] >= 0:
-            raise ValueError(f"{name} = {group[name]} must not be negative")
+        if not group[name] >= 0:  # This form rejects NaN too.
+            raise ValueError(f"{name} = {group[name]} must be at least 0")
     if not all(0 <= beta < 1 for beta in group["betas"]):
         raise ValueError(f"betas = {group['betas']} must be in [0, 1)")
     for name in ("accum_steps", "mean_of"):

@@ -1,5 +1,4 @@
-"""Base of the optimizers. In float16 they skip a step by themselves, as torch's fused AdamW: the host need not wait for
-the GPU to know whether it must be skipped."""
+"""The base class of optimizers whose momentum can be averaged between workers."""
 
 import inspect
 from collections.abc import Callable
@@ -11,13 +10,16 @@ from torch.optim.optimizer import Optimizer
 
 
 class PlainOptimizer(Optimizer):
-    """An optimizer whose momentum workers can average. A new one writes `_step_`, as in docs/contributing.md.
+    """An optimizer that exposes its momentum. A subclass implements `_step_`; docs/contributing.md has an example.
 
-    It lacks the wrappers around torch's methods, which import the compiler: 3 s in each process.
+    Under float16 loss scaling, it skips a step with non-finite gradients on the device, as torch's fused AdamW does.
+    The host therefore never waits for the GPU to find out whether to skip.
     """
 
-    _step_supports_amp_scaling = True  # torch's GradScaler then sets found_inf and grad_scale while it calls `step`
+    # This makes torch's GradScaler set `found_inf` and `grad_scale` on the optimizer, and always call `step`.
+    _step_supports_amp_scaling = True
 
+    # torch wraps these methods in a decorator that imports its compiler, which takes 3 s in every process.
     add_param_group = inspect.unwrap(Optimizer.add_param_group)
     zero_grad = inspect.unwrap(Optimizer.zero_grad)
     state_dict = inspect.unwrap(Optimizer.state_dict)
@@ -25,43 +27,51 @@ class PlainOptimizer(Optimizer):
 
     @torch.no_grad()
     def step(self, closure: Callable[[], Any] | None = None) -> Any:  # pyright: ignore[reportIncompatibleMethodOverride]
-        """Make one step on every parameter that has a gradient. Return the closure's loss, or None."""
+        """Update every parameter that has a gradient. Return the closure's loss, or None without a closure."""
         loss = None
         if closure is not None:
             with torch.enable_grad():
                 loss = closure()
-        keep = self._unscale_()
+
+        keep = self._unscale_gradients_()
         for group in self.param_groups:
             self._step_(group, keep)
         return loss
 
-    def _unscale_(self) -> float | Tensor:
-        """Return 1, or 0 on the GPU if a gradient is not finite; then all gradients become 0."""
-        found_inf, scale = getattr(self, "found_inf", None), getattr(self, "grad_scale", None)
-        if found_inf is None:
-            return 1.0
-        for grad in (p.grad for group in self.param_groups for p in group["params"] if p.grad is not None):
-            if scale is not None:  # nobody has called GradScaler.unscale_
-                grad.div_(scale)
-            grad.masked_fill_(found_inf > 0, 0)
-        return (found_inf == 0).float()
-
     def first_moments(self) -> list[Tensor]:
-        """Return the momentum of every parameter, in the order of the groups: workers can average it."""
+        """Return the momentum tensor of every parameter, in the order of the groups, for workers to average."""
         return [self._state_of(p, group)["exp_avg"] for group in self.param_groups for p in group["params"]]
 
     def limit_moments_(self, changed: Callable[[Tensor], Tensor] = lambda tensor: tensor) -> None:
-        """Limit first moments after such a mean, where the optimizer needs it.
+        """Clamp the momentum after it has been averaged, if the optimizer needs that. By default, do nothing.
 
-        changed: returns the elements of a tensor that the mean has changed, as a view. Steps keep the others limited.
+        Args:
+            changed: Returns a view of the elements of a tensor that were averaged. The others need no clamping.
         """
 
+    def _step_(self, group: dict[str, Any], keep: float | Tensor) -> None:
+        """Update the parameters of a group that have a gradient.
+
+        Multiply every change by `keep`, which is 0 in a step that loss scaling skips, and 1 otherwise.
+        """
+        raise NotImplementedError
+
     def _state_of(self, p: Tensor, group: dict[str, Any]) -> dict[str, Any]:
-        """Return the state of a parameter, which is zero before its first step. Its momentum is called "exp_avg"."""
+        """Return the state of a parameter, initialized to zeros on first use. Its momentum is named "exp_avg"."""
         if not self.state[p]:
             self.state[p]["exp_avg"] = torch.zeros_like(p)
         return self.state[p]
 
-    def _step_(self, group: dict[str, Any], keep: float | Tensor) -> None:
-        """Move the parameters of a group that have a gradient, times `keep`: 0 in a skipped step, else 1."""
-        raise NotImplementedError
+    def _unscale_gradients_(self) -> float | Tensor:
+        """Undo loss scaling, and return `keep` for `_step_`. If any gradient is not finite, zero all of them."""
+        found_inf = getattr(self, "found_inf", None)
+        if found_inf is None:
+            return 1.0
+
+        grad_scale = getattr(self, "grad_scale", None)  # This is None if the caller has used GradScaler.unscale_.
+        grads = [p.grad for group in self.param_groups for p in group["params"] if p.grad is not None]
+        for grad in grads:
+            if grad_scale is not None:
+                grad.div_(grad_scale)
+            grad.masked_fill_(found_inf > 0, 0)
+        return (found_inf == 0).float()

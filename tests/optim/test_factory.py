@@ -1,4 +1,4 @@
-"""Laws of every optimizer in the table of config.py, and of the example in docs/contributing.md."""
+"""Invariants of every optimizer in OPTIMIZERS of config.py, and of the example in docs/contributing.md."""
 
 import math
 import re
@@ -21,7 +21,7 @@ OURS = [name for name in OPTIMIZERS if issubclass(find_optimizer(OptimConfig(nam
 
 @pytest.fixture(autouse=True)
 def example(monkeypatch):
-    """Adds the optimizer of the page, as its reader would."""
+    """Register the example optimizer of docs/contributing.md, as a reader would."""
     page, module = (ROOT / "docs/contributing.md").read_text(), ModuleType("optim.signum")
     module.__package__ = "optim"
     exec(re.search("```python\n(.*?)```", page, re.DOTALL)[1], vars(module))
@@ -59,7 +59,7 @@ def test_optimizers_get_the_values_of_the_configuration(compile):
 
 
 @pytest.mark.parametrize("name", [*OPTIMIZERS, "example"])
-def test_table_tells_the_states_and_whether_they_travel(name):
+def test_optimizer_facts_match_the_optimizer(name):
     (params, optimizer), facts = build(name, weight_decay=0.3), OPTIMIZERS[name]
     assert optimizer.defaults.get("weight_decay") == 0.3, "let the constructor take weight_decay, by this name"
     is_plain = isinstance(optimizer, PlainOptimizer)
@@ -94,7 +94,7 @@ def test_groups_may_be_empty_and_hold_nothing_frozen(name):
 
 @pytest.mark.parametrize("unscales", [True, False])
 @pytest.mark.parametrize("name", [*OURS, "example"])
-def test_infinite_gradients_move_nothing_and_nobody_waits(name, unscales):
+def test_infinite_gradients_skip_the_step_without_a_gpu_sync(name, unscales):
     """Under torch's GradScaler, which float16 needs."""
     (ours, scaled), (theirs, plain) = (build(name, accum_steps=2) for _ in range(2))
     (scaler := torch.amp.GradScaler("cpu", init_scale=2.0**10)).scale(torch.zeros(()))

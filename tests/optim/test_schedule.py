@@ -1,4 +1,4 @@
-"""The learning rate: its formula, and exact values at the joint and at the end."""
+"""The learning rate: its formula, and exact values at the end of the warmup and of the run."""
 
 import numpy as np
 import pytest
@@ -10,7 +10,7 @@ from optim import lr_at
 
 
 @given(st.integers(0, 50), st.integers(1, 150), st.floats(1e-6, 1.0), st.floats(0, 1))
-def test_rate_is_a_ramp_and_then_half_a_cosine(warmup_steps, n_others, lr, least):
+def test_rate_is_a_linear_warmup_and_then_a_cosine_decay(warmup_steps, n_others, lr, least):
     schedule = LRSchedule(lr=lr, warmup_steps=warmup_steps, eta_min=lr * least)
     ramp = lr * np.arange(1, warmup_steps + 1) / warmup_steps
     cosine = lr * least + lr * (1 - least) * np.cos(np.pi / 2 * np.arange(1, n_others + 1) / n_others) ** 2
