@@ -1,4 +1,4 @@
-"""GPT: its logits, names and initialisation against GPT-2's, the loss and its gradients, and sampling."""
+"""GPT: its logits, names and initialization against GPT-2's, the loss and its gradients, and sampling."""
 
 import math
 
@@ -93,7 +93,15 @@ def test_gpt2_small_has_its_published_size_and_flops():
     assert model.flops_per_token() == 6 * (124_439_808 - 1024 * 768) + 12 * 12 * 12 * 64 * 1024
 
 
-def test_initialisation_is_gpt2s():
+@pytest.mark.parametrize("bias", [False, True])
+@pytest.mark.parametrize(("n_layers", "n_embd", "vocab_size", "context_length"), [(1, 2, 3, 5), (3, 16, 50, 12)])
+def test_configuration_predicts_the_number_of_parameters(n_layers, n_embd, vocab_size, context_length, bias):
+    cfg = ModelConfig(n_layers=n_layers, n_heads=2, n_embd=n_embd, vocab_size=vocab_size, bias=bias)
+    built = GPT(cfg, context_length).num_params(non_embedding=False)
+    assert cfg.n_parameters(context_length) == built, "update ModelConfig.n_parameters in config.py"
+
+
+def test_initialization_is_gpt2s():
     torch.manual_seed(0)
     n_layers = 8
     model = GPT(ModelConfig(n_layers=n_layers, n_heads=2, n_embd=128, vocab_size=500, bias=True), 64)
@@ -116,14 +124,14 @@ def test_dropout_acts_in_training_only():
     torch.testing.assert_close(logits_of(model.eval(), idx), logits_of(tiny(), idx))
 
 
-def test_a_sequence_above_the_context_is_an_error():
+def test_a_sequence_longer_than_the_context_is_an_error():
     with pytest.raises(ValueError, match="13 tokens does not fit context_length = 12"):
         tiny()(tokens(1, CONTEXT + 1))
 
 
 @pytest.mark.parametrize("top_k", [None, 1])
 def test_greedy_sampling_takes_the_most_likely_token(reference, top_k):
-    """Each token is compared with a pass over the text, which goes on from half a context before the last positions."""
+    """Compare each token with an uncached forward pass, also after the text has been cut to half the context."""
     model = with_weights_of(reference)
     idx = seen = tokens(2, 3)
     assert model.usable_length == CONTEXT  # a short context has no position to spare
