@@ -1,28 +1,42 @@
-"""Eight bits for a parameter: neighbours are close, so an exchange sends places on a grid modulo 2^8.
+"""Modulo int8 quantization of parameters.
 
-    q_i = round(x_i / width) mod 2^8
-    x_i <- x_i + W_ij width (q_j - q_i mod 2^8)      exact while |q_j - q_i| <= REACH = 127
+Peers hold similar parameters, so the lowest 8 bits of a value on a fine grid are enough to recover their difference:
 
-(Lu and De Sa 2020, "Moniqua: Modulo Quantized Communication in Decentralized SGD".) Each block of parameters has its
-own width, in every exchange, and it always suffices. Proof: let u(t) be what changed in x since the averaging before
-exchange t, whatever the cause, and r(t) its roundings, at most width / 2. With W(t) = B(t) A(t) (factor_mixing_matrix),
+    q_i  = round(x_i / scale) mod 2^8
+    x_i <- x_i + W_ij scale (q_j - q_i mod 2^8)        exact while |q_j - q_i| <= REACH = 127
 
-    x(t) = W(t-1) x(t-1) + (B(t-1) - I) r(t-1) + u(t),      from an x(0) that all workers share.
+Source: Lu and De Sa 2020, "Moniqua: Modulo Quantized Communication in Decentralized SGD".
 
-So neighbours differ by the sum over ages k of D_k (u(t-k) + (B(t-k-1) - I) r(t-k-1)), where a row of D_0 is the
-difference of their rows of A(t), and D_{k+1} = D_k W(t-k-1). With x travels a bound: the larger one of |u| and
-memory * the largest bound that was met in the round before. It is at least memory^k |u(t-k)| for each u(t-k) in x. With
-width = cell * the larger bound of two neighbours, these differ by at most (C + N cell) * that bound, where
+Every block of parameters gets its own scale (`width` in the names below) in every exchange. The scale is chosen so that
+no difference ever wraps around, as the following proof shows.
 
-    C = sum_k |D_k|_1 / memory^k        N = sum_k |D_k (B(t-k-1) - I)|_1 / memory^(k+1) / 2
+1. Factor the mixing matrix as W(t) = B(t) A(t), where A averages by unquantized collectives, and B averages
+   between pairs of workers. Let u(t) be the change of x, from whatever cause, between exchanges t-1 and t, and let
+   r(t) be the rounding error of exchange t, at most scale / 2. Starting from an x(0) that all workers share,
 
-and that is REACH * width for cell = C / (REACH - N), which depends on the topology alone.
+       x(t) = W(t-1) x(t-1) + (B(t-1) - I) r(t-1) + u(t).
+
+2. The difference between two peers is therefore a sum over the ages k of past changes and rounding errors,
+
+       sum_k D_k (u(t-k) + (B(t-k-1) - I) r(t-k-1)),
+
+   where a row of D_0 is the difference of the two peers' rows of A(t), and D_{k+1} = D_k W(t-k-1).
+
+3. Each worker sends a bound along with x: the maximum of |u(t)| and memory * (the largest bound that it saw in the
+   previous round). By induction, the bound is at least memory^k |u(t-k)| for every u(t-k) that x contains.
+
+4. Set scale = cell * bound, using the larger bound of the two peers. They then differ by at most (C + N cell) * bound:
+
+       C = sum_k |D_k|_1 / memory^k        N = sum_k |D_k (B(t-k-1) - I)|_1 / memory^(k+1) / 2
+
+   That equals REACH * scale for cell = C / (REACH - N), which depends only on the topology.
 """
 
 import math
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
+from typing import NamedTuple
 
 import numpy as np
 import torch
@@ -31,117 +45,173 @@ from torch import Tensor
 
 from decent.topology import BLOCK, Topology, plan_group
 
-REACH = 127  # largest difference of two places on the grid that their codes tell
-MAGIC = 1.5 * 2**23  # float32 has no fractions there: adding it rounds, and the integer is in the lowest bits
-COARSEST = 2.5  # largest cell that still learns well
-OLDEST = 5000  # rounds after which updates must be mixed away
-FINEST = 2**-19  # smallest width as a share of |x|, so that float32 rounds x / width by less than 1 / 16
-
-Weights = tuple[NDArray[np.float64], NDArray[np.float64]]
-
-
-@cache
-def plan_modulo(topology: Topology) -> "Modulo":
-    """Return the grid that suffices in this topology. After a jump widths shrink as fast as they can with cells that
-    are at most 10% too wide. Raises a ValueError if the workers of this topology differ too much for eight bits.
-    """
-    weights, forgotten = list(_weigh(topology)), 0.1
-    ages = max(len(updates) for updates, _ in weights)
-    if ages == OLDEST or (finest := _cell(weights, memory=1)) > COARSEST:
-        workers = f'topology = "{topology.name}" on {topology.world_size} workers'
-        raise ValueError(f'{workers} mixes too slowly for comm_dtype = "int8": use "bfloat16"')
-    while (cell := _cell(weights, memory=1 - forgotten)) > 1.1 * finest:
-        forgotten /= 2
-    return Modulo(math.ceil(cell * 2**20) / 2**20, 1 - forgotten)  # the same on machines that round differently
-
-
-def factor_mixing_matrix(topology: Topology, step: int) -> tuple[np.ndarray, np.ndarray]:
-    """Return (A, B), each (n, n), with B A = W: A averages by collectives, B between pairs of workers."""
-    inside, between, counts = np.eye(topology.world_size), topology.matrix(step), topology.counts
-    for rank in range(topology.world_size):
-        group = plan_group(topology, step, rank)
-        if group.kind == "two_nodes":
-            node = list(group.shard_owners)
-            inside[rank], between[rank] = 0, 0
-            inside[rank, node] = counts[node] / counts[node].sum()
-            between[rank, [rank, group.receive_from]] = 1 - group.theirs, group.theirs
-        elif group.kind == "all_reduce":
-            inside[rank], between[rank] = between[rank], inside[rank].copy()  # not a view, which changes first
-    return inside, between
-
-
-def _cell(weights: list[Weights], memory: float) -> float:
-    """Return C / (REACH - N) of the exchange for which it is largest."""
-    cells = [2.0**-8]
-    for updates, roundings in weights:
-        growth = memory ** -np.arange(len(updates) + 1.0)
-        c, n = growth[:-1] @ updates, growth[1:] @ roundings / 2
-        cells.append(float(np.max(c / np.maximum(REACH - 1 / 8 - n, 1e-9))))  # float32 rounds both x / width by 1 / 16
-    return max(cells)
-
-
-def _weigh(topology: Topology) -> Iterator[Weights]:
-    """Yield |D_k|_1 and |D_k (B - I)|_1 of the proof for each step of the period, both (ages, n)."""
-    n, ranks = topology.world_size, range(topology.world_size)
-    groups = [[plan_group(topology, step, rank) for rank in ranks] for step in range(topology.period)]
-    receivers = [[rank if g.send_to is None else g.send_to for rank, g in enumerate(gs)] for gs in groups]
-    insides = [factor_mixing_matrix(topology, step)[0] for step in range(topology.period)]
-    taken = [np.array([0 if g.receive_from is None else g.theirs for g in gs]) for gs in groups]  # by each worker
-    for step, inside in enumerate(insides):
-        d = inside - inside[np.argsort(receivers[step])]  # row i, less the row of the worker from which i receives
-        updates, roundings = [np.abs(d).sum(1)], []
-        while np.abs(d).max() > 1e-9 and len(updates) < OLDEST:
-            step = (step - 1) % topology.period
-            averaged = d * (1 - taken[step]) + (d * taken[step])[:, receivers[step]]  # D B
-            roundings.append(np.abs(averaged - d).sum(1))
-            d = averaged if np.array_equal(insides[step], np.eye(n)) else averaged @ insides[step]
-            updates.append(np.abs(d).sum(1))
-        yield np.array(updates), np.array([*roundings, 0 * updates[0]])
+REACH = 127  # The largest difference, in grid points, that two int8 codes determine.
+MAGIC = 1.5 * 2**23  # Adding this to a float32 rounds it to an integer, and leaves that integer in the lowest bits.
+COARSEST = 2.5  # The largest `cell` at which training still converges well.
+OLDEST = 5000  # A topology must spread an update evenly within this many rounds.
+FINEST = 2**-19  # The smallest scale relative to |x|, so that the float32 error of x / scale stays below 1 / 16.
 
 
 @dataclass(frozen=True)
 class Modulo:
-    """Arithmetic of parameters x, (n BLOCK,), whose widths and bounds are (n,)."""
+    """The quantizer for one topology. Parameters x are (n * BLOCK,), and their scales and bounds are (n,).
 
-    cell: float  # width as a multiple of the larger bound
-    memory: float  # share of a bound that is left after a round
+    Attributes:
+        cell: The scale, as a multiple of the larger bound of two peers.
+        memory: The factor by which a bound decays in one round.
+    """
+
+    cell: float
+    memory: float
 
     def bound(self, x: Tensor, last: Tensor, met: Tensor) -> Tensor:
-        """Return the bound on changes since the `last` average, in which the largest bound was `met`."""
-        rounding = max(FINEST / self.cell, torch.finfo(x.dtype).eps)  # as a share of |x|
-        change, largest = (_largest(t) for t in (x.float() - last.float(), x.float()))
-        return torch.maximum(change + largest * rounding, met * self.memory)
+        """Return the bound of each block, given the `last` average and the largest bound `met` in that round."""
+        change = _block_abs_max(x.float() - last.float())
+        magnitude = _block_abs_max(x.float())
+        relative_error = max(FINEST / self.cell, torch.finfo(x.dtype).eps)
+        return torch.maximum(change + magnitude * relative_error, met * self.memory)
 
     def width(self, bound: Tensor, other: Tensor) -> Tensor:
-        """Return the widths for two workers with these bounds."""
-        return (torch.maximum(bound, other) * self.cell).clamp_(min=1e-30)  # zeros stay zeros
+        """Return the scales for two peers with these bounds."""
+        scale = torch.maximum(bound, other) * self.cell
+        return scale.clamp_(min=1e-30)  # A block of zeros would otherwise be divided by zero.
 
     def encode(self, x: Tensor, widths: Tensor) -> Tensor:
-        """Return q modulo 2^8, (n, BLOCK), with the first of the widths."""
-        return _round(x, widths[0]).view(torch.int32).to(torch.int8)
+        """Return the int8 codes of x, (n, BLOCK), at the scales widths[0]."""
+        return _round_with_offset(x, widths[0]).view(torch.int32).to(torch.int8)
 
     def average(self, x: Tensor, ours: Tensor, theirs: Tensor, widths: Tensor, weight: float, out: Tensor) -> None:
-        """Set out <- x + weight (Q(theirs) - Q(x)) of two codes. Where we send to another worker than we receive from,
-        the code that we sent has its own width, the first of two."""
-        received = widths[-1]
+        """Set out = x + weight * (Q(peer's x) - Q(x)), given the codes that were sent (ours) and received (theirs).
+
+        widths holds one row of scales, or two in a directed round: those of the sent and of the received codes.
+        """
+        received_scale = widths[-1]
+
         if len(widths) == 2:
+            # Only codes on the same grid can be subtracted, so encode x again. To preserve the mean over workers,
+            # this worker must still give up exactly what it sent, which is Q(x) on the other grid.
             ours = self.encode(x, widths[1:])
-            x = x + (on_grid(x, received) - on_grid(x, widths[0])) * weight
-        difference = (theirs - ours).to(x.dtype).mul_(received.unsqueeze(1))  # of codes, which wraps as they did
+            x = x + (on_grid(x, received_scale) - on_grid(x, widths[0])) * weight
+
+        # The int8 subtraction wraps around just as the codes did, which recovers the true difference.
+        difference = (theirs - ours).to(x.dtype).mul_(received_scale.unsqueeze(1))
         torch.add(x, difference.view(-1), alpha=weight, out=out)
 
 
-def _largest(x: Tensor) -> Tensor:
-    """Return max |x| of each block, in two passes that write nothing."""
+def on_grid(x: Tensor, width: Tensor) -> Tensor:
+    """Return Q(x): x rounded to multiples of its block's scale."""
+    grid_points = (_round_with_offset(x, width) - MAGIC).to(x.dtype)
+    return (grid_points * width.unsqueeze(1)).view(-1)
+
+
+def _round_with_offset(x: Tensor, scale: Tensor) -> Tensor:
+    """Return MAGIC + round(x / scale) in float32, (n, BLOCK)."""
+    blocks = x.float().view(-1, BLOCK)
+    return (blocks * scale.reciprocal().unsqueeze(1)).add_(MAGIC)
+
+
+def _block_abs_max(x: Tensor) -> Tensor:
+    """Return max |x| of each block. Two reductions avoid the temporary tensor that abs() would write."""
     blocks = x.view(-1, BLOCK)
     return torch.maximum(blocks.amax(1), -blocks.amin(1))
 
 
-def on_grid(x: Tensor, width: Tensor) -> Tensor:
-    """Return Q(x), x rounded to multiples of its block's width."""
-    return ((_round(x, width) - MAGIC).to(x.dtype) * width.unsqueeze(1)).view(-1)
+class _Influence(NamedTuple):
+    """The effect of the past on the difference between each worker and its peer in one round, each (ages, n)."""
+
+    of_updates: NDArray[np.float64]  # |D_k|_1
+    of_rounding: NDArray[np.float64]  # |D_k (B - I)|_1
 
 
-def _round(x: Tensor, width: Tensor) -> Tensor:
-    """Return MAGIC + round(x / width), (n, BLOCK)."""
-    return (x.float().view(-1, BLOCK) * width.reciprocal().unsqueeze(1)).add_(MAGIC)
+@cache
+def plan_modulo(topology: Topology) -> Modulo:
+    """Return a quantizer that never wraps around in this topology.
+
+    Raises a ValueError if the topology lets peers drift too far apart for int8.
+    """
+    influences = list(_trace_influences(topology))
+    max_age = max(len(influence.of_updates) for influence in influences)
+    finest_cell = _required_cell(influences, memory=1)
+    if max_age == OLDEST or finest_cell > COARSEST:
+        raise ValueError(
+            f'train.topology = "{topology.name}" on {topology.world_size} workers mixes too slowly for '
+            'train.comm_dtype = "int8": use "bfloat16"'
+        )
+
+    # Scales should shrink quickly after a large update. Take the fastest decay that widens the cell by at most 10%.
+    decay = 0.1
+    while (cell := _required_cell(influences, memory=1 - decay)) > 1.1 * finest_cell:
+        decay /= 2
+
+    # Round up, so that machines whose arithmetic differs in the last bits still agree.
+    return Modulo(cell=math.ceil(cell * 2**20) / 2**20, memory=1 - decay)
+
+
+def factor_mixing_matrix(topology: Topology, step: int) -> tuple[np.ndarray, np.ndarray]:
+    """Return (A, B), each (n, n), such that W = B A. A averages by collectives, and B between pairs of workers."""
+    identity = np.eye(topology.world_size)
+    collective = identity.copy()
+    pairwise = topology.matrix(step)
+
+    for rank in range(topology.world_size):
+        group = plan_group(topology, step, rank)
+        if group.kind == "two_nodes":
+            node = list(group.shard_owners)
+            collective[rank] = 0
+            collective[rank, node] = topology.counts[node] / topology.counts[node].sum()
+            pairwise[rank] = 0
+            pairwise[rank, rank] = 1 - group.theirs
+            pairwise[rank, group.receive_from] = group.theirs
+        elif group.kind == "all_reduce":
+            collective[rank] = pairwise[rank]
+            pairwise[rank] = identity[rank]
+    return collective, pairwise
+
+
+def _required_cell(influences: list[_Influence], memory: float) -> float:
+    """Return the largest C / (REACH - N) of any worker in any round."""
+    usable_reach = REACH - 1 / 8  # Each of the two peers computes x / scale with a float32 error of up to 1 / 16.
+
+    cell = 2.0**-8
+    for influence in influences:
+        growth = memory ** -np.arange(len(influence.of_updates) + 1.0)
+        C = growth[:-1] @ influence.of_updates
+        N = growth[1:] @ influence.of_rounding / 2
+        cell = max(cell, float(np.max(C / np.maximum(usable_reach - N, 1e-9))))
+    return cell
+
+
+def _trace_influences(topology: Topology) -> Iterator[_Influence]:
+    """Yield the norms that the proof needs, for each round of the period."""
+    n = topology.world_size
+
+    # For each round: the matrix A, and the sparse matrix B as every worker's receiver and peer weight.
+    collectives = []
+    receivers = []
+    peer_weights = []
+    for round_ in range(topology.period):
+        groups = [plan_group(topology, round_, rank) for rank in range(n)]
+        collectives.append(factor_mixing_matrix(topology, round_)[0])
+        receivers.append([rank if group.send_to is None else group.send_to for rank, group in enumerate(groups)])
+        peer_weights.append(np.array([0 if group.receive_from is None else group.theirs for group in groups]))
+
+    for round_, A in enumerate(collectives):
+        senders = np.argsort(receivers[round_])
+        D = A - A[senders]
+        of_updates = [np.abs(D).sum(1)]
+        of_rounding = []
+
+        # Go back one round at a time, D <- D B A, until older updates no longer matter.
+        earlier = round_
+        while np.abs(D).max() > 1e-9 and len(of_updates) < OLDEST:
+            earlier = (earlier - 1) % topology.period
+            weights = peer_weights[earlier]
+            DB = D * (1 - weights) + (D * weights)[:, receivers[earlier]]
+            of_rounding.append(np.abs(DB - D).sum(1))
+
+            has_collectives = not np.array_equal(collectives[earlier], np.eye(n))
+            D = DB @ collectives[earlier] if has_collectives else DB
+            of_updates.append(np.abs(D).sum(1))
+
+        of_rounding.append(np.zeros(n))
+        yield _Influence(np.array(of_updates), np.array(of_rounding))

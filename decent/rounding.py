@@ -1,4 +1,10 @@
-"""Rounding in decent/simulate.py: W X becomes Y + B Q(Y) - Q(Y), where Y = A X and B A = W."""
+"""The reference implementation of quantized averaging, for decent/simulate.py.
+
+Row i of X holds the values of worker i. The mixing matrix factors as W = B A, and only the pairwise B is quantized.
+With the quantizer Q and Y = A X, the average W X becomes
+
+    Y + B Q(Y) - Q(Y).
+"""
 
 from collections.abc import Sequence
 
@@ -8,61 +14,100 @@ from torch.nn.functional import pad
 
 from decent.codes import Fractions
 from decent.modulo import REACH, factor_mixing_matrix, on_grid, plan_modulo
-from decent.topology import BLOCK, Topology, choose_part, count_moment_parts, plan_group
+from decent.topology import BLOCK, Group, Topology, choose_part, count_moment_parts, plan_group
 
 
 class Rounding:
-    """Averages of X, (n, d), in bfloat16, or with the widths of decent/modulo.py, which depend on the rounds before.
+    """Averages parameters X, (n, d), in bfloat16 or in int8. The int8 scales depend on the earlier rounds.
 
-    Whole numbers are sent, not their codes modulo 2^8; it is asserted that these would do.
+    It uses whole grid points instead of their codes modulo 2^8, and asserts that the codes would not have wrapped.
     """
 
     def __init__(self, topology: Topology, comm_dtype: torch.dtype, x: Tensor) -> None:
-        self._topology, self._dtype = topology, comm_dtype
+        self._topology = topology
+        self._dtype = comm_dtype
         if comm_dtype != torch.bfloat16:
             self._modulo = plan_modulo(topology)
-            self._last = x.clone()  # all workers' values after their last averaging
-            self._met = x.new_zeros(len(x), x.shape[1] // BLOCK, dtype=torch.float32)
+            self._last_average = x.clone()
+            self._largest_bounds = x.new_zeros(len(x), x.shape[1] // BLOCK, dtype=torch.float32)
 
     def average(self, x: Tensor, place: slice, round_: int) -> Tensor:
-        """Return the average in a round of x, the columns of X in a place."""
-        a, b = (torch.from_numpy(m).to(x) for m in factor_mixing_matrix(self._topology, round_))
+        """Return the quantized average of the fragment x = X[:, place] in a round."""
+        a, b = _factors(self._topology, round_, like=x)
         y = a @ x
         if self._dtype == torch.bfloat16:
             q = y.to(self._dtype).to(y.dtype)
             return y + b @ q - q
-        widths, senders = self._agree(x, place, round_)
-        distances = (y - y[senders]).unflatten(1, (-1, BLOCK)).abs().amax(2)
-        assert not (distances > REACH * widths[senders]).any()
-        q = torch.stack([on_grid(row, width) for row, width in zip(y, widths, strict=True)])
-        self._last[:, place] = y + b @ q - q
-        return self._last[:, place]
 
-    def _agree(self, x: Tensor, place: slice, round_: int) -> tuple[Tensor, list[int]]:
-        """Return the widths of what each worker sends, (n, blocks), and from whom each receives. Update the bounds."""
         groups = [plan_group(self._topology, round_, rank) for rank in range(len(x))]
-        met = self._met[:, place.start // BLOCK : place.stop // BLOCK]
-        bounds = torch.stack([self._modulo.bound(*row) for row in zip(x, self._last[:, place], met, strict=True)])
-        sides = [{"two_nodes": g.shard_owners, "all_reduce": g.ranks}.get(g.kind, (i,)) for i, g in enumerate(groups)]
-        bounds, widths = torch.stack([bounds[list(side)].amax(0) for side in sides]), torch.ones_like(met)
+        scales = self._agree_on_scales(x, place, groups)
+
+        senders = [rank if group.receive_from is None else group.receive_from for rank, group in enumerate(groups)]
+        distances = (y - y[senders]).unflatten(1, (-1, BLOCK)).abs().amax(2)
+        assert not (distances > REACH * scales[senders]).any(), "an int8 code would wrap around"
+
+        q = torch.stack([on_grid(row, scale) for row, scale in zip(y, scales, strict=True)])
+        self._last_average[:, place] = y + b @ q - q
+        return self._last_average[:, place]
+
+    def _agree_on_scales(self, x: Tensor, place: slice, groups: list[Group]) -> Tensor:
+        """Return the scales at which each worker sends, (n, blocks), and record the largest bounds that it sees."""
+        last_average = self._last_average[:, place]
+        largest_bounds = self._largest_bounds[:, place.start // BLOCK : place.stop // BLOCK]
+        bounds = torch.stack([self._modulo.bound(x[i], last_average[i], largest_bounds[i]) for i in range(len(x))])
+
+        # Workers that average by a collective all use the largest bound among them.
+        bounds = torch.stack([bounds[_collective_ranks(group, rank)].amax(0) for rank, group in enumerate(groups)])
+
+        scales = torch.ones_like(largest_bounds)
         for rank, group in enumerate(groups):
             peers = [peer for peer in (group.send_to, group.receive_from) if peer is not None]
             if peers:
-                widths[rank] = self._modulo.width(bounds[rank], bounds[peers[0]])
-            met[rank] = bounds[[rank, *peers]].amax(0)
-        return widths, [rank if g.receive_from is None else g.receive_from for rank, g in enumerate(groups)]
+                scales[rank] = self._modulo.width(bounds[rank], bounds[peers[0]])
+            largest_bounds[rank] = bounds[[rank, *peers]].amax(0)
+        return scales
+
+
+def _collective_ranks(group: Group, rank: int) -> list[int]:
+    """Return the ranks that `rank` averages with by a collective, including itself."""
+    if group.kind == "two_nodes":
+        return list(group.shard_owners)
+    if group.kind == "all_reduce":
+        return list(group.ranks)
+    return [rank]
+
+
+def _factors(topology: Topology, round_: int, like: Tensor) -> tuple[Tensor, Tensor]:
+    """Return A and B of a round, with the dtype and device of `like`."""
+    a, b = factor_mixing_matrix(topology, round_)
+    return torch.from_numpy(a).to(like), torch.from_numpy(b).to(like)
 
 
 @torch.no_grad()
 def mix_moments_(workers: Sequence[Sequence[Tensor]], topology: Topology, step: int, every: int, n_parts: int) -> None:
-    """Average the part of all workers' moments that travels in a step, as `Moments` in decent/exchange.py."""
-    n_moments, code = count_moment_parts(every, n_parts, topology.period), Fractions()
-    part, round_ = choose_part(step, n_moments)
-    parts = [[tensor.view(-1).tensor_split(n_moments)[part] for tensor in tensors] for tensors in workers]
-    x = torch.stack([torch.cat(of_worker) for of_worker in parts])
-    a, b = (torch.from_numpy(m).to(x) for m in factor_mixing_matrix(topology, round_))
-    y = a @ pad(x, (0, -x.shape[1] % (BLOCK * topology.local_world_size)))
-    q = torch.stack([code.decode(code.encode(row)) for row in y]).to(y)
-    for of_worker, average in zip(parts, (y + b @ q - q)[:, : x.shape[1]], strict=True):
-        for old, new in zip(of_worker, average.split([*map(len, of_worker)]), strict=True):
-            old.copy_(new)
+    """Average the fragment of the momentum that a step sends, as DecentDP does with its neighbors.
+
+    Args:
+        workers: The momentum tensors of each worker.
+        every: The value of train.average_moments_every.
+        n_parts: The number of fragments of the parameters.
+    """
+    n_fragments = count_moment_parts(every, n_parts, topology.period)
+    index, round_ = choose_part(step, n_fragments)
+
+    # A worker's fragment consists of one slice of each of its tensors.
+    slices = [[tensor.view(-1).tensor_split(n_fragments)[index] for tensor in tensors] for tensors in workers]
+    x = torch.stack([torch.cat(worker_slices) for worker_slices in slices])
+    length = x.shape[1]
+    padding = -length % (BLOCK * topology.local_world_size)
+
+    codec = Fractions()
+    a, b = _factors(topology, round_, like=x)
+    y = a @ pad(x, (0, padding))
+    q = torch.stack([codec.decode(codec.encode(row)) for row in y]).to(y)
+    averages = (y + b @ q - q)[:, :length]
+
+    for worker_slices, average in zip(slices, averages, strict=True):
+        sizes = [len(view) for view in worker_slices]
+        for view, values in zip(worker_slices, average.split(sizes), strict=True):
+            view.copy_(values)

@@ -1,7 +1,7 @@
-"""Decentralized training of n workers in one process, X <- update(W X, G), in its plainest form.
+"""A single-process reference implementation of gossip training: X <- update(W X, G).
 
-The tests compare the real workers with it, and it serves for small experiments. Row i of X, (n, d), holds the
-parameters of worker i.
+Row i of X, (n, d), holds the parameters of worker i, and row i of G its gradient. The tests compare real multi-process
+runs against this simulation. It is also convenient for small experiments.
 """
 
 from collections.abc import Callable, Sequence
@@ -27,26 +27,33 @@ def simulate(
     comm_dtype: torch.dtype | None = None,
     gossip_every: int = 1,
 ) -> None:
-    """Train the workers in place for n_steps; they should start equal, as under DecentDP.
+    """Train one module per worker in place. The modules should start out equal, as they do under DecentDP.
 
-    backward(module, rank, step) adds the worker's gradient of that step to p.grad, in any number of micro-batches.
-    Workers of an island get the mean of their gradients. grad_norm_clip = 0 means no clipping. comm_dtype and
-    gossip_every have the meaning that they have in DecentDP.
+    Args:
+        backward: `backward(module, rank, step)` accumulates the worker's gradient for that step into `p.grad`.
+        grad_norm_clip: The maximum norm of each worker's gradient. 0 disables clipping.
+        comm_dtype: As in DecentDP.
+        gossip_every: As in DecentDP.
     """
-    mix_ = mixing(stack_parameters(modules), topology, comm_dtype, gossip_every)
+    mix_ = mixing(stack_parameters(modules), topology, comm_dtype=comm_dtype, gossip_every=gossip_every)
+
     for step in range(n_steps):
+        # Compute each worker's gradient at its own, unmixed parameters.
         for rank, (module, optimizer) in enumerate(zip(modules, optimizers, strict=True)):
             optimizer.zero_grad()
             backward(module, rank, step)
         if topology.island_size > 1:
-            _average_gradients_(modules, topology.island_size)
+            _average_gradients_within_islands_(modules, topology.island_size)
         if grad_norm_clip:
             for module in modules:
                 nn.utils.clip_grad_norm_(module.parameters(), grad_norm_clip)
-        if step:  # until then all workers are equal
+
+        # Mix the parameters. In step 0 all workers are still equal.
+        if step > 0:
             xs = stack_parameters(modules)
             mix_(xs, step)
-            _unstack_(modules, xs)
+            _unstack_parameters_(modules, xs)
+
         for optimizer in optimizers:
             optimizer.step()
 
@@ -54,50 +61,71 @@ def simulate(
 def mixing(
     xs: Sequence[Tensor], topology: Topology, comm_dtype: torch.dtype | None = None, gossip_every: int = 1
 ) -> Callable[[Sequence[Tensor], int], None]:
-    """Return the function of xs and a step that sets X <- W X, in the part that travels in this step.
+    """Return a function `mix_(xs, step)` that applies X <- W X to the fragment that the step sends.
 
-    xs hold all workers' values by parameter, each (n, *shape); now they are equal for all workers.
+    xs has one tensor per parameter, (n, *shape), with the values of all workers. They must be equal at this call.
     """
     rounding = Rounding(topology, comm_dtype, _flatten(xs)) if comm_dtype else None
-    n_parts = count_parts(gossip_every, comm_dtype)
+    n_fragments = count_parts(gossip_every, comm_dtype)
 
     @torch.no_grad()
     def mix_(xs: Sequence[Tensor], step: int) -> None:
         flat = _flatten(xs)
-        part, round_ = choose_part(step, n_parts)
-        place = topology.slice_of(part, n_parts, flat.shape[1])
-        x, w = flat[:, place], torch.from_numpy(topology.matrix(round_)).to(flat)
-        flat[:, place] = rounding.average(x, place, round_) if rounding else w @ x
-        first = 0
-        for values in xs:
-            values.copy_(flat[:, first : first + values[0].numel()].view(values.shape))
-            first += -(-values[0].numel() // ALIGNMENT) * ALIGNMENT
+        fragment, round_ = choose_part(step, n_fragments)
+        columns = topology.slice_of(fragment, n_fragments, flat.shape[1])
+
+        if rounding:
+            flat[:, columns] = rounding.average(flat[:, columns], columns, round_)
+        else:
+            w = torch.from_numpy(topology.matrix(round_)).to(flat)
+            flat[:, columns] = w @ flat[:, columns]
+        _unflatten_(xs, flat)
 
     return mix_
 
 
-def _flatten(xs: Sequence[Tensor]) -> Tensor:
-    """Return all workers' flat buffers, (n, d), as DecentDP lays them out."""
-    flat = torch.cat([pad(x.detach().flatten(1), (0, -x[0].numel() % ALIGNMENT)) for x in xs], dim=1)
-    return pad(flat, (0, -flat.shape[1] % (BLOCK * len(flat))))
-
-
 def stack_parameters(modules: Sequence[nn.Module]) -> list[Tensor]:
-    """Return all workers' values of each parameter in float64, (n, *shape)."""
-    groups = zip(*(module.parameters() for module in modules), strict=True)
-    return [torch.stack([p.detach().double() for p in parameters]) for parameters in groups]
-
-
-def _average_gradients_(modules: Sequence[nn.Module], island_size: int) -> None:
-    for first in range(0, len(modules), island_size):
-        for parameters in zip(*(m.parameters() for m in modules[first : first + island_size]), strict=True):
-            mean = torch.stack([p.grad for p in parameters if p.grad is not None]).mean(0)
-            for p in parameters:
-                p.grad = mean.clone()
+    """Return one float64 tensor per parameter, (n, *shape), with the values of all workers."""
+    return [torch.stack([p.detach().double() for p in replicas]) for replicas in _replicas(modules)]
 
 
 @torch.no_grad()
-def _unstack_(modules: Sequence[nn.Module], xs: Sequence[Tensor]) -> None:
-    for module, *values in zip(modules, *xs, strict=True):
-        for p, value in zip(module.parameters(), values, strict=True):
+def _unstack_parameters_(modules: Sequence[nn.Module], xs: Sequence[Tensor]) -> None:
+    for replicas, values in zip(_replicas(modules), xs, strict=True):
+        for p, value in zip(replicas, values, strict=True):
             p.copy_(value)
+
+
+def _average_gradients_within_islands_(modules: Sequence[nn.Module], island_size: int) -> None:
+    for first in range(0, len(modules), island_size):
+        island = modules[first : first + island_size]
+        for replicas in _replicas(island):
+            mean = torch.stack([p.grad for p in replicas if p.grad is not None]).mean(0)
+            for p in replicas:
+                p.grad = mean.clone()
+
+
+def _replicas(modules: Sequence[nn.Module]) -> list[tuple[nn.Parameter, ...]]:
+    """Return, for each parameter, its copies in all the modules."""
+    return list(zip(*(module.parameters() for module in modules), strict=True))
+
+
+def _flatten(xs: Sequence[Tensor]) -> Tensor:
+    """Return the flat buffers of all workers, (n, d), in DecentDP's layout."""
+    aligned = [pad(x.detach().flatten(1), (0, _alignment_padding(x))) for x in xs]
+    flat = torch.cat(aligned, dim=1)
+    n_workers, size = flat.shape
+    return pad(flat, (0, -size % (BLOCK * n_workers)))
+
+
+def _unflatten_(xs: Sequence[Tensor], flat: Tensor) -> None:
+    offset = 0
+    for x in xs:
+        numel = x[0].numel()
+        x.copy_(flat[:, offset : offset + numel].view(x.shape))
+        offset += numel + _alignment_padding(x)
+
+
+def _alignment_padding(x: Tensor) -> int:
+    """Return the number of zeros that follow a parameter, (n, *shape), in a flat buffer."""
+    return -x[0].numel() % ALIGNMENT

@@ -1,20 +1,22 @@
-"""Schedules of gossip, which is to average with a few others instead of all: who averages with whom, and when.
+"""Gossip topologies: which workers average their parameters in each step, and with what weights.
 
-A topology repeats a list of rounds. In a round the workers form groups, and those of a group average:
+A topology is a list of rounds that repeats. In each round the workers form groups, and every group averages:
 
-    a ring of four workers:    round 0 (0 1) (2 3)    round 1 (1 2) (3 0)    round 2 as round 0
+    ring of four workers:    round 0: (0 1) (2 3)    round 1: (1 2) (3 0)    round 2: same as round 0
 
-Each worker counts as much as it has sequences in a step, usually the same. Groups are disjoint, except in `exp` on a
-number of workers that is not a power of two: there each worker receives from one and sends to another. If the workers
-are in islands, islands form the groups: worker l of an island averages with the workers l of others.
+Groups are disjoint, with one exception: if the number of workers is not a power of two, `exp` is directed, and each
+worker receives from one peer and sends to another. Averages are weighted by the workers' batch sizes, which are usually
+equal. With islands, the topology connects islands: worker l of one island averages with worker l of another.
 
-There is one round in each step. On a slow network a step exchanges a part of the parameters only. Each part goes on by
-one round when it travels again, and is one round behind the part after it, so that nodes mostly still take turns on
-the network:
+Each step runs one round. On a slow network the parameters are split into fragments ("parts" in the names below), and a
+step sends only one of them. Each fragment advances by one round whenever it is sent. Consecutive fragments are offset
+by one round, so that the nodes still mostly take turns on the network:
 
-    step      1  2  3 | 4  5  6  7 | ...         four parts; in step 0 all workers are equal, and nothing travels
-    part      1  2  3 | 0  1  2  3 |
-    round     1  2  3 | 1  2  3  4 |
+    step        1  2  3 | 4  5  6  7 | ...        four fragments; nothing is sent in step 0, when all workers are equal
+    fragment    1  2  3 | 0  1  2  3 |
+    round       1  2  3 | 1  2  3  4 |
+
+This module only plans, and needs no torch. decent/exchange.py does the communication.
 """
 
 from collections.abc import Callable
@@ -25,227 +27,202 @@ from typing import Literal
 import numpy as np
 from numpy.typing import NDArray
 
-BLOCK = 1024  # parameters: a part has whole blocks, each with a width of its own in eight bits
-Shares = tuple[int, ...]  # sequences that each worker takes in a step; () means equally many
-Round = tuple[tuple[int, ...], ...]  # entry i: ranks that worker i averages, sorted, i included
+BLOCK = 1024  # The number of parameters that share an int8 scale. Fragments consist of whole blocks.
+
+Shares = tuple[int, ...]  # The local batch size of each worker. An empty tuple means that they are equal.
+Round = tuple[tuple[int, ...], ...]  # Entry i holds the sorted ranks that worker i averages, including i itself.
 
 
 @dataclass(frozen=True)
 class Topology:
+    """A repeating schedule of rounds. Create one with `build_topology`."""
+
     name: str
-    world_size: int  # n
-    local_world_size: int  # workers per node; rank // local_world_size is the node
+    world_size: int
+    local_world_size: int  # A rank is on node number rank // local_world_size.
     rounds: tuple[Round, ...]
     island_size: int = 1
     shares: Shares = ()
 
-    @cached_property
-    def counts(self) -> NDArray[np.float64]:
-        """How much each worker counts in averages: as much as its island has sequences."""
-        shares = np.array(self.shares or [1.0] * self.world_size).reshape(-1, self.island_size)
-        return shares.mean(1).repeat(self.island_size)
-
-    def weight_of(self, rank: int) -> float:
-        """Return how much a worker counts in the mean of all, if they count 1 on average."""
-        return self.counts[rank] / self.counts.mean()
-
     @property
     def period(self) -> int:
-        """Number of rounds after which the schedule repeats."""
+        """The number of rounds after which the schedule repeats."""
         return len(self.rounds)
 
     def group(self, round_: int, rank: int) -> tuple[int, ...]:
-        """Ranks whose parameters `rank` averages in a round, itself included, sorted."""
+        """Return the sorted ranks whose parameters `rank` averages in a round, including itself."""
         return self.rounds[round_ % self.period][rank]
 
+    @cached_property
+    def counts(self) -> NDArray[np.float64]:
+        """The unnormalized weight of each worker in an average: the mean local batch size of its island."""
+        batch_sizes = np.array(self.shares or [1.0] * self.world_size)
+        island_means = batch_sizes.reshape(-1, self.island_size).mean(1)
+        return island_means.repeat(self.island_size)
+
+    def weight_of(self, rank: int) -> float:
+        """Return a worker's weight in the global average, scaled so that the mean weight is 1."""
+        return self.counts[rank] / self.counts.mean()
+
     def weights(self, round_: int, rank: int) -> NDArray[np.float64]:
-        """Return the weights that `rank` gives to its group. The sum of counts * x over all workers stays."""
+        """Return the weights that `rank` gives to the members of its group. They preserve sum_i counts[i] x_i."""
         group = self.group(round_, rank)
-        counts = self.counts[list(group)]
-        if len(group) == 2 and self.group(round_, sum(group) - rank) != group:  # it sends to another one
-            taken = self.counts.min() / self.counts[rank] / 2
-            counts = np.array([1 - taken if i == rank else taken for i in group])
-        return counts / counts.sum()
+        weights = self.counts[list(group)]
+
+        if _is_directed(self, round_, rank):
+            # The sum is preserved only if every worker passes on as much weight as it receives. That amount is half
+            # of the lightest worker's.
+            peer_weight = self.counts.min() / self.counts[rank] / 2
+            weights = np.array([1 - peer_weight if member == rank else peer_weight for member in group])
+        return weights / weights.sum()
 
     def matrix(self, round_: int) -> NDArray[np.float64]:
-        """Mixing matrix W of a round, (n, n), whose row i holds the weights of worker i. Doubly stochastic if all count
-        as much."""
+        """Return the mixing matrix W of a round, (n, n), whose row i holds the weights that worker i applies.
+
+        W is doubly stochastic if the batch sizes are equal.
+        """
         w = np.zeros((self.world_size, self.world_size))
         for rank in range(self.world_size):
             w[rank, list(self.group(round_, rank))] = self.weights(round_, rank)
         return w
 
     def require_connected(self) -> None:
-        """Raise a ValueError if the workers would train several models, as rounds that are drawn may let them."""
-        reached = set(range(self.island_size))
-        while new := {i for group in {r[rank] for r in self.rounds for rank in reached} for i in group} - reached:
-            reached |= new
-        if apart := set(range(self.world_size)) - reached:
-            raise ValueError(f'"{self.name}" never brings the parameters of rank {min(apart)} to rank 0: add rounds')
+        """Raise a ValueError unless every rank's parameters eventually reach rank 0.
+
+        On a disconnected graph, such as an unlucky random one, the components would train separate models.
+        """
+        reached = set(range(self.island_size))  # The workers of rank 0's island are always equal.
+        to_visit = list(reached)
+        while to_visit:
+            rank = to_visit.pop()
+            for round_ in self.rounds:
+                new_peers = set(round_[rank]) - reached
+                reached |= new_peers
+                to_visit.extend(new_peers)
+
+        unreached = set(range(self.world_size)) - reached
+        if unreached:
+            raise ValueError(
+                f'topology "{self.name}" is disconnected: the parameters of rank {min(unreached)} never reach rank 0; '
+                "add rounds that connect them"
+            )
 
     @cached_property
     def smallest_part(self) -> int:
-        """Return how many parameters the smallest part has: a block for each shard."""
-        return BLOCK * max(len(plan_group(self, round_, 0).shard_owners) for round_ in range(self.period))
+        """The granularity of fragments, in parameters: one block for each shard."""
+        n_shards = max(len(plan_group(self, round_, 0).shard_owners) for round_ in range(self.period))
+        return BLOCK * n_shards
 
     def slice_of(self, part: int, n_parts: int, size: int) -> slice:
-        """Return where a part is in a buffer of this size. Parts of a small buffer can be empty."""
-        n = size // self.smallest_part
-        return slice(*(n * i // n_parts * self.smallest_part for i in (part, part + 1)))
+        """Return the location of a fragment in a buffer of `size` elements. A small buffer has empty fragments."""
+        n_units = size // self.smallest_part
+        start = n_units * part // n_parts
+        stop = n_units * (part + 1) // n_parts
+        return slice(start * self.smallest_part, stop * self.smallest_part)
 
 
-def choose_part(step: int, n_parts: int) -> tuple[int, int]:
-    """Return which part travels in a step, and in which round."""
-    return step % n_parts, step // n_parts + step % n_parts
+# The built-in topologies. Each function returns the rounds of one period for n workers (or islands).
 
 
-def count_moment_parts(every: int, n_parts: int, period: int) -> int:
-    """Return into how many parts an optimizer's first moments are divided, if the parameters have n_parts.
-
-    Within `every` steps each part of them meets all neighbours, whose mean it needs. But in a step no larger part of
-    the moments travels than of the parameters.
-    """
-    return max(1, every // period, n_parts)
+def _complete(n: int, local_world_size: int, seed: int) -> list[Round]:
+    """Return one round in which all workers average."""
+    return [_make_round(n, [tuple(range(n))])]
 
 
-@dataclass(frozen=True)
-class Group:
-    """The workers that one worker has to do with in one round, and how they average."""
+def _ring(n: int, local_world_size: int, seed: int) -> list[Round]:
+    """Return rounds in which each worker pairs with its two neighbors on a ring in turn."""
+    if n == 1:
+        offsets = [0]
+    elif n % 2 == 0:
+        offsets = [0, 1]
+    else:
+        offsets = [0, 1, -1]  # One worker sits out each round, so covering every edge takes a third round.
 
-    kind: Literal["stay", "pair", "two_nodes", "all_reduce"]  # a pair of workers, or of islands
-    ranks: tuple[int, ...]  # sorted, with this worker, and in overlapping groups also with whoever receives from it
-    # A part is divided among the workers of this node in two_nodes, else of this island:
-    shard_owners: tuple[int, ...]
-    send_to: int | None = None  # pair, two_nodes: the rank that needs our shard
-    receive_from: int | None = None  # the rank whose shard we need: another one where groups overlap
-    theirs: float = 0.5  # pair, two_nodes: the weight of what we receive
-    ours: float = 1.0  # two_nodes, all_reduce: how much this worker counts, if those on its side count 1 on average
-
-
-def plan_group(topology: Topology, round_: int, rank: int) -> Group:
-    """Return the group of a rank in a round."""
-    ranks, local, k = topology.group(round_, rank), topology.local_world_size, topology.island_size
-    island = tuple(range(rank - rank % k, rank - rank % k + k))
-    if len(ranks) == 1:
-        return Group("stay", ranks, ranks)
-    if len(ranks) == 2:
-        (source,) = set(ranks) - {rank}
-        target = source
-        if topology.group(round_, source) != ranks:  # groups overlap
-            (target,) = {i for i in range(topology.world_size) if rank in topology.group(round_, i)} - {rank}
-        theirs = topology.weights(round_, rank)[ranks.index(source)]
-        return Group("pair", tuple(sorted({*ranks, target})), island, target, source, theirs)
-    counts, on_our_node = topology.counts, np.array(ranks) // local == rank // local
-    if len({i // local for i in ranks}) == 2 and on_our_node.sum() == len(ranks) / 2:
-        (counterpart,) = {i for i in ranks if i % local == rank % local} - {rank}
-        first = rank - rank % local
-        node = slice(first, first + local)
-        theirs = topology.weights(round_, rank)[~on_our_node].sum()
-        ours = counts[rank] / counts[node].mean()
-        return Group("two_nodes", ranks, tuple(range(first, first + local)), counterpart, counterpart, theirs, ours)
-    return Group("all_reduce", ranks, island, ours=counts[rank] / counts[list(ranks)].mean())
-
-
-def build_topology(
-    name: str | None, world_size: int, local_world_size: int, island_size: int = 1, shares: Shares = (), seed: int = 42
-) -> Topology:
-    """Return the topology `name` on world_size workers, local_world_size of them on each node.
-
-    None means alternating-exp-ring on an even number of nodes (or of islands that are larger), else exp. With shares it
-    is ring where exp would send in one direction: unequal workers would mix slowly.
-    Raises a ValueError if there is no such topology, or it does not fit the world.
-    """
-    if name not in (None, *TOPOLOGIES):
-        raise ValueError(f'train.topology = "{name}" is not one of {", ".join(TOPOLOGIES)}')
-    if world_size < 1 or local_world_size < 1 or world_size % local_world_size:
-        raise ValueError(f"{world_size} workers cannot be {local_world_size} on every node")
-    n, n_local = count_islands(world_size, local_world_size, island_size)
-    n_nodes = n // n_local  # or islands, if these are larger
-    usual = "ring" if shares and not _is_power_of_two(n) else "exp"
-    name = name or ("alternating-exp-ring" if n_nodes % 2 == 0 else usual)
-    if name == "alternating-exp-ring" and n_nodes % 2:
-        unit = "island" if island_size > local_world_size else "node"
-        has = f"{n_nodes} {unit}{'s' * (n_nodes > 1)} x {world_size // n_nodes} workers"
-        needs = f"needs an even number of {unit}s; this run has {has}"
-        raise ValueError(f'topology = "{name}" {needs}: use "exp", "ring" or "complete"')
-    rounds = tuple(TOPOLOGIES[name](n, n_local, seed))
-    if island_size > 1:
-        rounds = tuple(_over_workers(round_, island_size) for round_ in rounds)
-    return Topology(name, world_size, local_world_size, rounds, island_size, shares)
-
-
-def count_islands(world_size: int, local_world_size: int, island_size: int) -> tuple[int, int]:
-    """Return the number of islands, and how many are on a node, at least 1. A ValueError names the sizes that fit."""
-
-    def fits(k: int) -> bool:
-        return k > 0 and world_size % k == 0 and (local_world_size % k == 0 or k % local_world_size == 0)
-
-    if not fits(island_size):
-        sizes = ", ".join(str(k) for k in range(1, world_size + 1) if fits(k))
-        workers = f"{world_size} workers, {local_world_size} on every node"
-        raise ValueError(f"train.island_size = {island_size} does not divide {workers}: use one of {sizes}")
-    return world_size // island_size, max(1, local_world_size // island_size)
-
-
-def _over_workers(islands: Round, island_size: int) -> Round:
-    """Return the round of the workers in a round of islands. Members of a group share one tuple, as in any round."""
-    workers = {group: [tuple(j * island_size + i for j in group) for i in range(island_size)] for group in set(islands)}
-    return tuple(group for island in islands for group in workers[island])
-
-
-def _complete(n: int, *_: int) -> list[Round]:
-    return [_groups(n, [tuple(range(n))])]
-
-
-def _ring(n: int, *_: int) -> list[Round]:
-    """Edges (s, s+1), (s+2, s+3) ... of a ring from s on; a cycle of odd length needs a third round."""
-    starts = [0] if n == 1 else [0, 1] if n % 2 == 0 else [0, 1, -1]
-    return [_groups(n, [((s + 2 * k) % n, (s + 2 * k + 1) % n) for k in range(n // 2)]) for s in starts]
-
-
-def _exp(n: int, *_: int) -> list[Round]:
-    """Hops of 1, 2, 4 ... ranks: between pairs if n is a power of two, else in one direction (Ying et al. 2021,
-    "Exponential Graph is Provably Efficient for Decentralized Deep Training")."""
-    hops = [2**r for r in range((n - 1).bit_length())]
-    if _is_power_of_two(n):
-        return [_groups(n, [(i, i ^ hop) for i in range(n) if i < i ^ hop]) for hop in hops or [0]]
-    return [tuple(tuple(sorted((i, (i - hop) % n))) for i in range(n)) for hop in hops]
-
-
-def _alternating_exp_ring(n: int, local_world_size: int, *_: int) -> list[Round]:
-    """Every second pair of nodes averages over both, while the workers of the others average inside their node.
-
-        nodes that average, alone or in pairs, with all their workers:
-
-        round 0: (0) (1) (2 3)    1: (0 1) (2) (3)    2: (0) (2) (1 3)    3: (0 2) (1) (3)
-
-    So every node sends in round 0 or 1, in 2 or 3, and so on, and at any time half of the nodes do.
-    """
-    n_nodes = n // local_world_size
-    nodes = [tuple(range(a * local_world_size, (a + 1) * local_world_size)) for a in range(n_nodes)]
     rounds: list[Round] = []
-    for r, pairs in enumerate(_node_pairs(n_nodes)):
-        for half in (0, 1):
-            groups: list[tuple[int, ...]] = []
-            for number, (a, b) in enumerate(pairs, start=r * len(pairs)):  # counted through all rounds
-                groups += [nodes[a], nodes[b]] if number % 2 == half else [nodes[a] + nodes[b]]
-            rounds.append(_groups(n, groups))
+    for offset in offsets:
+        firsts = [offset + 2 * k for k in range(n // 2)]
+        rounds.append(_make_round(n, [(i % n, (i + 1) % n) for i in firsts]))
     return rounds
 
 
-def _node_pairs(n_nodes: int) -> list[list[tuple[int, int]]]:
-    """Pairs of nodes, by round, that hold every node once: a and a XOR 2^r if the number of nodes is a power of two.
+def _exp(n: int, local_world_size: int, seed: int) -> list[Round]:
+    """Return the one-peer exponential graph, in which the peer is at distance 1, 2, 4, ... in turn.
 
-    On any other even number, for which no schedule is published, even nodes meet the odd node 1, 3, 7 ... after them.
-    A round multiplies the distance to the mean by at most 0.71 on up to 48 nodes (pairs along a ring of 48: 0.99).
+    Source: Ying et al. 2021, "Exponential Graph is Provably Efficient for Decentralized Deep Training".
     """
+    if n == 1:
+        return [_make_round(n, [])]
+
+    hops = [2**r for r in range((n - 1).bit_length())]
+    if _is_power_of_two(n):
+        return [_make_round(n, _xor_pairs(n, hop)) for hop in hops]
+
+    # Otherwise the graph is directed: worker i receives from i - hop, and sends to i + hop.
+    rounds: list[Round] = []
+    for hop in hops:
+        groups = [sorted((rank, (rank - hop) % n)) for rank in range(n)]
+        rounds.append(tuple(tuple(group) for group in groups))
+    return rounds
+
+
+def _alternating_exp_ring(n: int, local_world_size: int, seed: int) -> list[Round]:
+    """Return rounds in which a node alternates between averaging internally and averaging with one other node.
+
+    On four nodes, where all the workers of the nodes in parentheses average:
+
+        round 0: (0) (1) (2 3)    1: (0 1) (2) (3)    2: (0) (2) (1 3)    3: (0 2) (1) (3)
+
+    Each node uses the network once in every two rounds, and half of the nodes do so at any time.
+    """
+    n_nodes = n // local_world_size
+    nodes = [tuple(range(node * local_world_size, (node + 1) * local_world_size)) for node in range(n_nodes)]
+
+    # Each pairing of the nodes takes two rounds. Even-numbered pairs average internally first, and odd-numbered ones
+    # second. The numbering continues from one pairing to the next.
+    rounds: list[Round] = []
+    for index, pairs in enumerate(_node_pairings(n_nodes)):
+        for phase in (0, 1):
+            groups: list[tuple[int, ...]] = []
+            for pair_number, (a, b) in enumerate(pairs, start=index * len(pairs)):
+                if pair_number % 2 == phase:
+                    groups += [nodes[a], nodes[b]]
+                else:
+                    groups.append(nodes[a] + nodes[b])
+            rounds.append(_make_round(n, groups))
+    return rounds
+
+
+def _node_pairings(n_nodes: int) -> list[list[tuple[int, ...]]]:
+    """Return the successive ways in which alternating-exp-ring pairs up an even number of nodes."""
     if _is_power_of_two(n_nodes):
-        return [[(a, a ^ 2**r) for a in range(n_nodes) if a < a ^ 2**r] for r in range(n_nodes.bit_length() - 1)]
+        return [_xor_pairs(n_nodes, hop=2**r) for r in range(n_nodes.bit_length() - 1)]
+
+    # No schedule is published for other sizes. Here each even node pairs with the odd node at distance 1, 3, 7, ...
+    # On up to 48 nodes, a pairing multiplies the distance to the mean by at most 0.71; a ring of 48 gives 0.99.
     hops = [2**r - 1 for r in range(1, n_nodes.bit_length())]
     return [[(a, (a + hop) % n_nodes) for a in range(0, n_nodes, 2)] for hop in hops]
 
 
-# By name: the rounds of one period, for n workers, the workers of a node, and the run's seed.
+def _xor_pairs(n: int, hop: int) -> list[tuple[int, ...]]:
+    """Return the pairs (i, i XOR hop), where n and hop are powers of two."""
+    return [(i, i ^ hop) for i in range(n) if i < i ^ hop]
+
+
+def _make_round(n: int, groups: list[tuple[int, ...]]) -> Round:
+    """Return the round with these disjoint groups. A rank that is in no group keeps its own parameters."""
+    group_of: list[tuple[int, ...]] = [(rank,) for rank in range(n)]
+    for group in groups:
+        members = tuple(sorted(group))
+        for rank in members:
+            group_of[rank] = members
+    return tuple(group_of)
+
+
+def _is_power_of_two(n: int) -> bool:
+    return n & (n - 1) == 0
+
+
+# To add a topology, add its function here. It receives the number of workers, the workers per node, and the run's seed.
 TOPOLOGIES: dict[str, Callable[[int, int, int], list[Round]]] = {
     "complete": _complete,
     "exp": _exp,
@@ -254,15 +231,177 @@ TOPOLOGIES: dict[str, Callable[[int, int, int], list[Round]]] = {
 }
 
 
-def _groups(n: int, groups: list[tuple[int, ...]]) -> Round:
-    """Return the round of these groups; a rank that is in no group keeps its own parameters."""
-    of_rank: list[tuple[int, ...]] = [(i,) for i in range(n)]
-    for group in groups:
-        members = tuple(sorted(group))
-        for rank in members:
-            of_rank[rank] = members
-    return tuple(of_rank)
+def build_topology(
+    name: str | None, world_size: int, local_world_size: int, island_size: int = 1, shares: Shares = (), seed: int = 42
+) -> Topology:
+    """Return the named topology, or the default one if name is None, for world_size workers on equal nodes.
+
+    Raises a ValueError if the name is unknown, or the topology does not fit the workers.
+    """
+    if name not in (None, *TOPOLOGIES):
+        raise ValueError(f'train.topology = "{name}" is not one of {", ".join(TOPOLOGIES)}')
+    if world_size < 1 or local_world_size < 1 or world_size % local_world_size:
+        raise ValueError(f"{world_size} workers cannot be split into nodes of {local_world_size} workers each")
+
+    # The topology connects islands, which are single workers by default. An island that spans nodes counts as one node.
+    n_islands, islands_per_node = count_islands(world_size, local_world_size, island_size)
+    n_nodes = n_islands // islands_per_node
+
+    if name is None:
+        name = _default_topology(n_islands, n_nodes, shares)
+    if name == "alternating-exp-ring" and n_nodes % 2:
+        unit = "island" if island_size > local_world_size else "node"
+        plural = "s" if n_nodes > 1 else ""
+        raise ValueError(
+            f'train.topology = "{name}" needs an even number of {unit}s; this run has {n_nodes} {unit}{plural} x '
+            f'{world_size // n_nodes} workers: use "exp", "ring" or "complete"'
+        )
+
+    rounds = TOPOLOGIES[name](n_islands, islands_per_node, seed)
+    if island_size > 1:
+        rounds = [_expand_islands(round_, island_size) for round_ in rounds]
+    return Topology(name, world_size, local_world_size, tuple(rounds), island_size=island_size, shares=shares)
 
 
-def _is_power_of_two(n: int) -> bool:
-    return n & (n - 1) == 0
+def _default_topology(n_islands: int, n_nodes: int, shares: Shares) -> str:
+    if n_nodes % 2 == 0:
+        return "alternating-exp-ring"
+    if shares and not _is_power_of_two(n_islands):
+        return "ring"  # exp would be directed, and directed rounds mix slowly when the weights are unequal.
+    return "exp"
+
+
+def count_islands(world_size: int, local_world_size: int, island_size: int) -> tuple[int, int]:
+    """Return the number of islands, and the number of islands per node (1 if an island spans several nodes)."""
+
+    def fits(size: int) -> bool:
+        if size < 1 or world_size % size:
+            return False
+        return local_world_size % size == 0 or size % local_world_size == 0
+
+    if not fits(island_size):
+        valid_sizes = ", ".join(str(size) for size in range(1, world_size + 1) if fits(size))
+        raise ValueError(
+            f"train.island_size = {island_size} does not fit {world_size} workers with {local_world_size} per node: "
+            f"use one of {valid_sizes}"
+        )
+    return world_size // island_size, max(1, local_world_size // island_size)
+
+
+def _expand_islands(island_round: Round, island_size: int) -> Round:
+    """Convert a round of islands to a round of workers, in which the l-th workers of the islands average."""
+    # Each group is built once and shared by its members, or a large group would take quadratic memory.
+    worker_groups: dict[tuple[int, ...], list[tuple[int, ...]]] = {}
+    for islands in set(island_round):
+        first_ranks = [island * island_size for island in islands]
+        worker_groups[islands] = [tuple(first + offset for first in first_ranks) for offset in range(island_size)]
+
+    return tuple(group for islands in island_round for group in worker_groups[islands])
+
+
+def choose_part(step: int, n_parts: int) -> tuple[int, int]:
+    """Return the fragment that a step sends, and the round that this fragment is in. See the table at the top."""
+    n_cycles, fragment = divmod(step, n_parts)
+    return fragment, n_cycles + fragment
+
+
+def count_moment_parts(every: int, n_parts: int, period: int) -> int:
+    """Return the number of fragments of the optimizer's momentum, given that the parameters have n_parts fragments.
+
+    Each fragment should go through all rounds of the period within `every` steps. However, a step never sends a larger
+    fraction of the momentum than of the parameters.
+    """
+    return max(1, every // period, n_parts)
+
+
+@dataclass(frozen=True)
+class Group:
+    """One worker's communication plan for one round.
+
+    Attributes:
+        kind: "stay" sends nothing. "pair" exchanges with one worker, possibly as part of two islands. "two_nodes"
+            averages within the node, and then exchanges with one other node. Any other group uses "all_reduce".
+        ranks: The sorted ranks of the group. In a directed round, they include the rank that this worker sends to.
+        shard_owners: The ranks that each handle one shard of a fragment: the node for "two_nodes", else the island.
+        send_to: For "pair" and "two_nodes", the rank that receives this worker's shard.
+        receive_from: The rank whose shard this worker receives. It differs from send_to only in a directed round.
+        theirs: For "pair" and "two_nodes", the mixing weight of the received shard.
+        ours: This worker's weight within its node ("two_nodes") or group ("all_reduce"), where the mean weight is 1.
+    """
+
+    kind: Literal["stay", "pair", "two_nodes", "all_reduce"]
+    ranks: tuple[int, ...]
+    shard_owners: tuple[int, ...]
+    send_to: int | None = None
+    receive_from: int | None = None
+    theirs: float = 0.5
+    ours: float = 1.0
+
+
+def plan_group(topology: Topology, round_: int, rank: int) -> Group:
+    """Return how a rank communicates in a round."""
+    ranks = topology.group(round_, rank)
+    if len(ranks) == 1:
+        return Group("stay", ranks, shard_owners=ranks)
+    if len(ranks) == 2:
+        return _plan_pair(topology, round_, rank)
+
+    node_of_member = np.array(ranks) // topology.local_world_size
+    is_local = node_of_member == rank // topology.local_world_size
+    spans_two_nodes_equally = len(set(node_of_member.tolist())) == 2 and is_local.sum() == len(ranks) / 2
+    if spans_two_nodes_equally:
+        return _plan_two_nodes(topology, round_, rank, is_local)
+
+    island = _consecutive_ranks(rank, topology.island_size)
+    weight = topology.counts[rank] / topology.counts[list(ranks)].mean()
+    return Group("all_reduce", ranks, shard_owners=island, ours=weight)
+
+
+def _plan_pair(topology: Topology, round_: int, rank: int) -> Group:
+    ranks = topology.group(round_, rank)
+    (source,) = set(ranks) - {rank}
+
+    target = source
+    if _is_directed(topology, round_, rank):
+        receivers = {other for other in range(topology.world_size) if rank in topology.group(round_, other)}
+        (target,) = receivers - {rank}
+
+    return Group(
+        "pair",
+        ranks=tuple(sorted({rank, source, target})),
+        shard_owners=_consecutive_ranks(rank, topology.island_size),
+        send_to=target,
+        receive_from=source,
+        theirs=topology.weights(round_, rank)[ranks.index(source)],
+    )
+
+
+def _plan_two_nodes(topology: Topology, round_: int, rank: int, is_local: NDArray[np.bool_]) -> Group:
+    ranks = topology.group(round_, rank)
+    node_size = topology.local_world_size
+    node = _consecutive_ranks(rank, node_size)
+
+    # Each worker exchanges its shard with the worker that has the same local rank on the other node.
+    (counterpart,) = {member for member in ranks if member % node_size == rank % node_size} - {rank}
+
+    return Group(
+        "two_nodes",
+        ranks=ranks,
+        shard_owners=node,
+        send_to=counterpart,
+        receive_from=counterpart,
+        theirs=topology.weights(round_, rank)[~is_local].sum(),
+        ours=topology.counts[rank] / topology.counts[list(node)].mean(),
+    )
+
+
+def _is_directed(topology: Topology, round_: int, rank: int) -> bool:
+    """Return whether a rank receives from one peer in this round, but sends to a different one."""
+    group = topology.group(round_, rank)
+    return len(group) == 2 and any(topology.group(round_, member) != group for member in group)
+
+
+def _consecutive_ranks(rank: int, size: int) -> tuple[int, ...]:
+    """Return the ranks of the node or island of this size that contains `rank`."""
+    first = rank - rank % size
+    return tuple(range(first, first + size))

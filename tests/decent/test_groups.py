@@ -1,4 +1,4 @@
-"""Groups and parts, planned without processes. tests/multirank/test_decent_dp.py tests what travels."""
+"""Communication plans and fragments. tests/multirank/test_decent_dp.py tests the communication itself."""
 
 import numpy as np
 from hypothesis import given
@@ -24,7 +24,7 @@ def test_collectives_are_listed_in_order_and_pairs_need_none():
 
 
 @given(st.integers(1, 40), st.integers(1, 9))
-def test_parts_cover_a_buffer_once(n_blocks, n_parts):
+def test_fragments_cover_a_buffer_once(n_blocks, n_parts):
     topology, found = build_topology("alternating-exp-ring", 4, 2), np.zeros(2 * n_blocks * BLOCK)
     for part in range(n_parts):
         place = topology.slice_of(part, n_parts, len(found))
@@ -34,7 +34,7 @@ def test_parts_cover_a_buffer_once(n_blocks, n_parts):
 
 
 @given(st.integers(1, 24), st.integers(0, 1000))
-def test_each_part_travels_in_the_next_round_each_time(n_parts, step):
+def test_a_fragment_advances_one_round_each_time_it_is_sent(n_parts, step):
     part, round_ = choose_part(step, n_parts)
-    assert choose_part(step + n_parts, n_parts) == (part, round_ + 1)  # for which eight bits are proved to suffice
+    assert choose_part(step + n_parts, n_parts) == (part, round_ + 1)  # The int8 proof relies on this.
     assert {choose_part(step + i, n_parts)[0] for i in range(n_parts)} == {*range(n_parts)}

@@ -1,4 +1,4 @@
-"""Arithmetic of eight bits without processes, and the proof that neighbours never differ by more than fits."""
+"""int8 quantization in one process: its arithmetic, and the guarantee that no code ever wraps around."""
 
 import pytest
 import torch
@@ -18,7 +18,7 @@ WORLDS += [("exp", 16, 4), *((name, 8, 4) for name in TOPOLOGIES if name != "com
 
 @st.composite
 def updates(draw):
-    """Size of each step's updates, share of the parameters that move, and whether all workers move alike."""
+    """Draw, for each step: the update size, the fraction of parameters that change, and whether all workers agree."""
     quiet = draw(st.integers(0, 30))  # steps before something jumps
     sizes = st.sampled_from([0.0, 1e-8, 1e-4, 1e-3, 2e-3, 0.1, 10.0])
     step = st.tuples(sizes, st.sampled_from([0.001, 0.1, 1.0]), st.booleans())
@@ -55,14 +55,20 @@ def test_rounded_averages_keep_mean_and_reach_consensus(world, comm_dtype):
     assert (x - x.mean(0)).norm() < 0.01 * (start - start.mean(0)).norm()
 
 
-def test_updates_can_lead_neighbours_to_the_end_of_the_grid():
-    """So it is no wider than the proof needs."""
+def test_worst_case_updates_use_nearly_the_whole_int8_range():
+    """The bound of the proof is tight, so the scale is no coarser than necessary."""
     topology, last = build_topology("exp", 8, 8), 20
     modulo = plan_modulo(topology)
-    d, pushes = factor_mixing_matrix(topology, last)[0][0] - factor_mixing_matrix(topology, last)[0][1 << last % 3], []
-    for age in range(last + 1):  # the way of each old update to workers 0 and its neighbour, as large as is forgotten
+    peer = 1 << last % 3
+
+    # For each age, find the largest update within the bound that pushes worker 0 and its peer apart.
+    collective, _ = factor_mixing_matrix(topology, last)
+    d = collective[0] - collective[peer]
+    pushes = []
+    for age in range(last + 1):
         pushes.append(torch.from_numpy(d).sign().float() / modulo.memory**age)
         d = d @ topology.matrix(last - age - 1)
+
     x = torch.zeros(8, BLOCK)
     mix_ = mixing([x], topology, torch.int8)
     for step in range(last):
@@ -70,10 +76,10 @@ def test_updates_can_lead_neighbours_to_the_end_of_the_grid():
         mix_([x], step)
     x += 1e-3 * pushes[0][:, None]
     width = modulo.cell * 1e-3
-    assert 0.9 * REACH * width < (x[0] - x[1 << last % 3]).abs().max() <= REACH * width
+    assert 0.9 * REACH * width < (x[0] - x[peer]).abs().max() <= REACH * width
 
 
-def test_codes_tell_the_exact_difference_of_places_on_the_grid():
+def test_codes_recover_the_exact_difference_of_grid_points():
     generator, modulo = torch.Generator().manual_seed(0), plan_modulo(build_topology("exp", 2, 2))
     x = torch.randn(64 * BLOCK, generator=generator)
     y = x + 1e-3 * torch.randn(x.shape, generator=generator)
@@ -87,7 +93,7 @@ def test_codes_tell_the_exact_difference_of_places_on_the_grid():
 
 
 @given(st.integers(0, 2**32), st.sampled_from([1e-12, 1e-3, 1e6]))
-def test_moments_are_rounded_by_a_share_of_the_largest(seed, size):
+def test_momentum_quantization_error_is_relative_to_the_group_maximum(seed, size):
     x, code = size * torch.randn(BLOCK, generator=torch.Generator().manual_seed(seed)), Fractions()
     x[:128] = 0
     sent = code.encode(x)
@@ -96,8 +102,8 @@ def test_moments_are_rounded_by_a_share_of_the_largest(seed, size):
     assert ((code.decode(sent) - x).abs() <= largest / 250).all()
 
 
-def test_width_follows_from_the_mixing_matrices():
-    # Two workers differ by both updates, 2 m, and by the roundings of the last round, at most a width of then.
+def test_scale_follows_from_the_mixing_matrices():
+    # Two workers differ by both updates, 2 m, and by the previous round's rounding errors, at most its scale.
     modulo = plan_modulo(build_topology("exp", 2, 2))
     assert modulo.cell == pytest.approx(2 / (127 - 1 / 8 - 1 / modulo.memory), abs=1e-6)
 

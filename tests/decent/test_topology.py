@@ -1,4 +1,4 @@
-"""The laws of the schedules, for every topology that a configuration can name, and every world that it allows."""
+"""Invariants of every topology in TOPOLOGIES, for every number of workers and nodes that it supports."""
 
 from dataclasses import replace
 
@@ -21,7 +21,7 @@ def topologies(draw):
 
 @given(topologies(), st.integers(0, 100), st.data())
 def test_every_mixing_matrix_keeps_the_mean(topology, step, data):
-    """By pairs and groups as by two nodes, and if workers count by unequal shares. Equal ones: doubly stochastic."""
+    """With unequal batch sizes, this is the weighted mean. With equal ones, the matrix is doubly stochastic."""
     n = topology.world_size
     shares = data.draw(st.just(()) | st.lists(st.integers(1, 99), min_size=n, max_size=n).map(tuple))
     topology = replace(topology, shares=shares)
@@ -43,6 +43,13 @@ def test_topology_may_draw_its_groups_from_the_seed(monkeypatch):
     monkeypatch.setitem(TOPOLOGIES, "drawn", draw_pairs)
     first, again, other = (build_topology("drawn", 8, 4, seed=seed).rounds for seed in (1, 1, 2))
     assert first == again != other
+
+
+def test_disconnected_topology_is_refused(monkeypatch):
+    monkeypatch.setitem(TOPOLOGIES, "halves", lambda *_: [((0, 1), (0, 1), (2, 3), (2, 3))])
+    with pytest.raises(ValueError, match="disconnected: the parameters of rank 2 never reach rank 0"):
+        build_topology("halves", 4, 4).require_connected()
+    build_topology("ring", 10, 2, island_size=2).require_connected()
 
 
 def is_directed(topology):
@@ -140,7 +147,7 @@ def test_alternating_exp_ring_on_four_nodes_is_the_published_schedule():
 
 
 @given(st.integers(1, 20).map(lambda half: 2 * half), st.integers(1, 4))
-def test_half_the_nodes_send_in_each_step_of_alternating(n_nodes, local):
+def test_half_the_nodes_send_in_each_step_of_alternating_exp_ring(n_nodes, local):
     topology = build_topology("alternating-exp-ring", n_nodes * local, local)
     for step in range(0, topology.period, 2):
         first, second = (
@@ -172,10 +179,10 @@ def test_default_topology_fits_the_number_of_nodes(n_nodes, name):
         ("alternating-exp-ring", 4, 4, 1, 'this run has 1 node x 4 workers: use "exp", "ring" or "complete"'),
         ("alternating-exp-ring", 12, 4, 2, "needs an even number of nodes; this run has 3 nodes x 4 workers"),
         ("alternating-exp-ring", 12, 1, 4, "needs an even number of islands; this run has 3 islands x 4 workers"),
-        ("exp", 6, 4, 1, "6 workers cannot be 4 on every node"),
+        ("exp", 6, 4, 1, "6 workers cannot be split into nodes of 4"),
         ("exp", 0, 1, 1, "0 workers"),
-        ("exp", 12, 4, 6, "island_size = 6 does not divide 12 workers, 4 on every node: use one of 1, 2, 4, 12"),
-        ("exp", 4, 4, 0, "island_size = 0 does not divide"),
+        ("exp", 12, 4, 6, "island_size = 6 does not fit 12 workers with 4 per node: use one of 1, 2, 4, 12"),
+        ("exp", 4, 4, 0, "island_size = 0 does not fit"),
     ],
 )
 def test_topology_that_does_not_fit_is_refused(name, n, local, island_size, message):
