@@ -1,1 +1,1 @@
-"""Corpora as files of token ids: how they are prepared, and the batches that are drawn from them."""
+"""Dataset preparation (text to token files) and batch loading."""

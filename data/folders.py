@@ -1,22 +1,37 @@
-"""The folder of the corpora, and the command that makes one, in a checkout and in an installed copy."""
+"""The directory of the datasets and the commands that prepare them, in a checkout and in an installed package."""
 
 import os
+import shlex
 from pathlib import Path
 
-IS_INSTALLED = (Path(__file__).parents[2] / "decent_dp.py").exists()  # as pyproject.toml places data/ in a wheel
-FOLDER = Path("data") if IS_INSTALLED else Path(__file__).parent  # of the corpora, which are no part of a package
+_SOURCE_DIR = Path(__file__).parent
+
+# The wheel installs this package as decent/program/data/ (see pyproject.toml).
+IS_INSTALLED = (_SOURCE_DIR.parent.parent / "decent_dp.py").exists()
+
+# An installed package must not hold datasets, so they go below the working directory.
+FOLDER = Path("data") if IS_INSTALLED else _SOURCE_DIR
 
 
 def how_to_make(path: Path) -> str:
-    """Return what a user can do where a .bin file is missing or broken."""
-    folder, known = path.absolute().parent, sorted(p.parent.name for p in Path(__file__).parent.glob("*/prepare.py"))
-    commands = {name: command_to_prepare(name) for name in known}
+    """Return advice on how to create a missing or damaged .bin file."""
+    built_in = sorted(script.parent.name for script in _SOURCE_DIR.glob("*/prepare.py"))
+    commands = {name: command_to_prepare(name) for name in built_in}
     commands["sotu-4096"] = f"{commands['sotu']} --vocab-size 4096"
-    command = commands.get(folder.name, f"{commands['openwebtext']} --input FILES")
-    other = "" if folder.name in commands else f", or set dataset to {' or '.join(known)}"
-    return f"make it with `{command} --out {path.parent}`{other}"
+
+    dataset = path.absolute().parent.name
+    out = shlex.quote(str(path.parent))
+    if dataset in commands:
+        return f"create it with `{commands[dataset]} --out {out}`"
+
+    command = f"{commands['openwebtext']} --input FILES --out {out}"
+    return f"create it with `{command}`, or set dataset to {' or '.join(built_in)}"
 
 
 def command_to_prepare(dataset: str) -> str:
-    script = os.path.relpath(Path(__file__).parent / dataset / "prepare.py")  # from the working directory
-    return f"decent {dataset}" if IS_INSTALLED else f"python {script}"
+    """Return the command that runs data/<dataset>/prepare.py from the working directory."""
+    if IS_INSTALLED:
+        return "decent prepare" if dataset == "openwebtext" else f"decent {dataset}"
+
+    script = os.path.relpath(_SOURCE_DIR / dataset / "prepare.py")
+    return f"python {shlex.quote(script)}"

@@ -1,4 +1,4 @@
-"""The part of a corpus to validate on: whole documents, or the end of the last one where few long texts are given."""
+"""Choose the validation split: whole documents, or the tail of the text if a corpus has only a few long documents."""
 
 import math
 import os
@@ -10,65 +10,95 @@ import numpy.typing as npt
 from data.corpus import TOKEN, Tokens
 from data.tokenizer import Encoding
 
-SEED = 2357
-VAL_TOKENS = 20_000  # default size of val.bin, at least
-LEAST_FRACTION = 0.0005  # smallest share of the documents in it; the largest is a tenth
-_WHOLE_TOKENS = 1024  # whole documents serve up to here, whatever their share is
+SEED = 2357  # nanoGPT's seed.
+
+# By default, validation gets VAL_TOKENS tokens, but at least LEAST_FRACTION and at most a tenth of the corpus.
+VAL_TOKENS = 20_000
+LEAST_FRACTION = 0.0005
+
+_NEVER_CUT_TOKENS = 1024  # Validation documents up to this total size stay whole, however small the corpus is.
+_MAX_BOUNDARY_SEARCH_TOKENS = 10_000
+_MAX_TOKENS_PER_CHARACTER = 4  # UTF-8 takes up to four bytes, and each may be a token.
 
 
 def shuffle(lengths: npt.NDArray[np.uint32], val_fraction: float | None) -> tuple[npt.NDArray[np.integer], int]:
-    """Return the documents' numbers as they stand in val.bin followed by train.bin, and how many are for validation.
+    """Return the shuffled document indices, and how many of the first ones are for validation.
 
-    This is datasets' train_test_split(test_size=val_fraction, seed=2357, shuffle=True). None means the fewest shuffled
-    documents that hold VAL_TOKENS, at least LEAST_FRACTION and at most a tenth.
+    The result equals train_test_split(test_size=val_fraction, seed=2357, shuffle=True) of Hugging Face datasets.
+    If val_fraction is None, validation gets the fewest documents that reach the default size.
     """
-    n = len(lengths)
-    order = np.arange(n, dtype=np.uint32)  # half the memory of rng.permutation(n), and the same order
+    n_documents = len(lengths)
+
+    # This gives the same order as rng.permutation(), in half the memory.
+    order = np.arange(n_documents, dtype=np.uint32)
     np.random.default_rng(SEED).shuffle(order)
-    n_val = math.ceil((val_fraction or LEAST_FRACTION) * n)
-    if val_fraction is None:
-        tenth = np.cumsum(lengths[order[: max(1, n // 10)]], dtype=np.int64)
-        n_val = min(max(n_val, 1 + int(np.searchsorted(tenth, VAL_TOKENS))), len(tenth))
-    return order, n_val
+
+    n_val = math.ceil((val_fraction or LEAST_FRACTION) * n_documents)
+    if val_fraction is not None:
+        return order, n_val
+
+    max_n_val = max(1, n_documents // 10)
+    cumulative_tokens = np.cumsum(lengths[order[:max_n_val]], dtype=np.int64)
+    n_for_val_tokens = 1 + int(np.searchsorted(cumulative_tokens, VAL_TOKENS))
+    return order, min(max(n_val, n_for_val_tokens), len(cumulative_tokens))
 
 
 def n_tokens_to_cut(folder: Path, val_fraction: float | None, encoding: Encoding) -> int:
-    """Return how many tokens to cut off for validation: 0 if the documents in val.bin serve, and are neither far too
-    long nor blank."""
-    n_val, n_train = (os.path.getsize(folder / f"{name}.bin") // TOKEN.itemsize for name in ("val", "train"))
-    n_tokens = n_val + n_train
-    n_wanted = min(max(VAL_TOKENS, int(LEAST_FRACTION * n_tokens)), n_tokens // 10)
-    n_wanted = math.ceil(val_fraction * n_tokens) if val_fraction else n_wanted
-    is_short = n_train and n_val <= max(2 * n_wanted, n_tokens // 20, _WHOLE_TOKENS)
-    if is_short and not _is_blank(np.fromfile(folder / "val.bin", TOKEN, 2**16), encoding):
+    """Return 0 if the documents in val.bin are suitable, else how many tokens to hold out in their place.
+
+    They are unsuitable if they are blank, or far longer than the validation split should be.
+    """
+    n_val = os.path.getsize(folder / "val.bin") // TOKEN.itemsize
+    n_train = os.path.getsize(folder / "train.bin") // TOKEN.itemsize
+    n_total = n_val + n_train
+
+    if val_fraction:
+        n_wanted = math.ceil(val_fraction * n_total)
+    else:
+        n_wanted = min(max(VAL_TOKENS, int(LEAST_FRACTION * n_total)), n_total // 10)
+
+    n_tolerated = max(2 * n_wanted, n_total // 20, _NEVER_CUT_TOKENS)
+    has_suitable_size = n_train > 0 and n_val <= n_tolerated
+    if has_suitable_size and not _is_blank(np.fromfile(folder / "val.bin", TOKEN, count=2**16), encoding):
         return 0
+
     if n_wanted < 2:
-        raise ValueError(f"{n_tokens} tokens are too few: some to train on, some to validate on")
+        raise ValueError(f"the input has only {n_total} tokens, too few for a training and a validation split")
     return n_wanted
 
 
 def cut_text(folder: Path, n_val: int, encoding: Encoding) -> int:
-    """Move the last n_val tokens of train.bin to val.bin, and return of how many documents they are.
+    """Move at least n_val tokens from the end of train.bin to val.bin. Return how many documents they belong to.
 
-    They begin at a line, else a word, else a letter, for which up to twice as many are taken.
+    Up to twice as many tokens are moved so that the cut falls between lines, else words, else characters.
     """
     tokens = np.memmap(folder / "train.bin", TOKEN, "r")
     while n_val < len(tokens) and _is_blank(tokens[-n_val:], encoding):
         n_val *= 2
-    last = max(2, len(tokens) - n_val)
 
-    def quality(i: int) -> tuple[bool, bool, bool, int]:
-        before = encoding.decode(tokens[max(0, i - 4) : i].tolist())  # a letter has up to 4 tokens
-        token = encoding.decode(tokens[max(0, i - 4) : i + 1].tolist())[len(before) :]
-        is_new = before.endswith("\n") or tokens[i - 1] == encoding.eot_token
-        return is_new, token[:1].isspace(), not before.endswith("\ufffd"), i
+    latest_cut = max(2, len(tokens) - n_val)
+    earliest_cut = latest_cut - min(n_val, latest_cut // 2, _MAX_BOUNDARY_SEARCH_TOKENS)
+    cut = max(range(earliest_cut, latest_cut + 1), key=lambda position: _rate_cut(tokens, position, encoding))
 
-    start = max(range(last - min(n_val, last // 2, 10_000), last + 1), key=quality)
-    (folder / "val.bin").write_bytes(tokens[start:].data)  # tofile does not say that a disk is full
-    n_documents = np.count_nonzero(tokens[start:] == encoding.eot_token)
-    os.truncate(folder / "train.bin", start * TOKEN.itemsize)
-    return int(n_documents)
+    val_tokens = tokens[cut:]
+    (folder / "val.bin").write_bytes(val_tokens.data)  # Unlike ndarray.tofile(), this reports a full disk.
+    n_documents = int(np.count_nonzero(val_tokens == encoding.eot_token))
+    os.truncate(folder / "train.bin", cut * TOKEN.itemsize)
+    return n_documents
+
+
+def _rate_cut(tokens: Tokens, position: int, encoding: Encoding) -> tuple[bool, bool, bool, int]:
+    """Return a sort key that is highest for the best place to cut. Among equally good places, the latest wins."""
+    context_start = max(0, position - _MAX_TOKENS_PER_CHARACTER)
+    text_before = encoding.decode(tokens[context_start:position].tolist())
+    text_after = encoding.decode(tokens[context_start : position + 1].tolist())[len(text_before) :]
+
+    starts_line = text_before.endswith("\n") or tokens[position - 1] == encoding.eot_token
+    starts_word = text_after[:1].isspace()
+    starts_character = not text_before.endswith("\ufffd")
+    return starts_line, starts_word, starts_character, position
 
 
 def _is_blank(tokens: Tokens, encoding: Encoding) -> bool:
-    return not encoding.decode(tokens[tokens != encoding.eot_token].tolist()).strip()
+    text = encoding.decode(tokens[tokens != encoding.eot_token].tolist())
+    return not text.strip()

@@ -1,4 +1,4 @@
-"""Windows that no file holds: an example of arithmetic takes the place of the corpus in train.py."""
+"""Synthetic datasets: a WindowDataset subclass that generates sums replaces the token files in train.py."""
 
 import re
 
@@ -24,7 +24,7 @@ class Sums(WindowDataset):
         return np.stack([a, b, (a + b) % 10], axis=1)
 
 
-def test_windows_of_a_function_are_trained_on_and_resumed(launcher, tmp_path, capsys):
+def test_synthetic_dataset_trains_and_resumes(launcher, tmp_path, capsys):
     own = "lambda _, *args, vocab_size: tests.test_made_windows.Sums(*args[:2], vocab_size=vocab_size)"
     first = f"import tests.test_made_windows; data.loader.TokenDataset = {own}"
     options = {"n": 2, "code": 0, "first": first}
@@ -38,7 +38,7 @@ def test_windows_of_a_function_are_trained_on_and_resumed(launcher, tmp_path, ca
     assert re.fullmatch(r"0\d\d\n", capsys.readouterr().out)  # the token that it begins with is shown
 
 
-def test_other_windows_are_another_corpus(monkeypatch):
+def test_identity_depends_on_the_windows_but_not_on_the_seed(monkeypatch):
     before = Sums(2, seed=1).identity
     assert Sums(2, seed=2).identity == before
     monkeypatch.setattr(Sums, "make_windows", lambda _, split, numbers: np.stack([numbers % 10] * 3, axis=1))
@@ -48,12 +48,12 @@ def test_other_windows_are_another_corpus(monkeypatch):
 @pytest.mark.parametrize(
     ("windows", "message"),
     [
-        ([[1, 2]], r"^Sums/val: make_windows must return \(1, 3\) ids, from 0 on; it returns \(1, 2\), from 0 on$"),
-        ([[1, 2, -1]], r"it returns \(1, 3\), from -1 on"),
-        ([[1, 2, 10]], "Sums/val: holds token id 10, but model.vocab_size = 10 ends at 9"),
+        ([[1, 2]], r"^Sums/val: make_windows must return shape \(1, 3\), got \(1, 2\)$"),
+        ([[1, 2, -1]], "must return non-negative token ids, got -1"),
+        ([[1, 2, 10]], "Sums/val: contains token id 10, which is out of range for model.vocab_size = 10;"),
     ],
 )
-def test_windows_that_cannot_be_trained_on_are_refused(monkeypatch, windows, message):
+def test_invalid_windows_are_rejected(monkeypatch, windows, message):
     monkeypatch.setattr(Sums, "make_windows", lambda *_: np.array(windows))
     with pytest.raises(TokenError, match=message):
         Sums(2, seed=1, vocab_size=10).windows("val", 0, slice(1), 8)

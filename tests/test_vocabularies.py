@@ -1,4 +1,4 @@
-"""A text survives sample.py, evaluate.py and export_hf.py, whichever tokens a model has, and training keeps these."""
+"""Every kind of tokenizer works in sample.py, evaluate.py and export_hf.py, and is preserved by training."""
 
 import json
 import os
@@ -109,7 +109,7 @@ KINDS = {
 
 
 @pytest.mark.parametrize("kind", KINDS)
-def test_text_survives_in_the_tokens_of_its_model(kind, tmp_path, capsys, monkeypatch):
+def test_text_round_trips_with_every_tokenizer(kind, tmp_path, capsys, monkeypatch):
     model, hf, corpus = (tmp_path / name for name in ("model", "hf", "corpus"))
     write, vocab_size, text, end = KINDS[kind]
     model.mkdir()
@@ -160,9 +160,9 @@ def test_text_survives_in_the_tokens_of_its_model(kind, tmp_path, capsys, monkey
 @pytest.mark.parametrize(
     ("content", "vocab_size", "message"),
     [
-        ("version https://git-lfs.github.com/spec/v1", 300, "its tokens cannot be read: a pointer of Git LFS"),
-        ("{", 300, "its tokens cannot be read: "),
-        (byte_pairs().to_str(), 299, "its tokens cannot be read: they are 300, but the model has weights for 299"),
+        ("version https://git-lfs.github.com/spec/v1", 300, "cannot load the tokenizer: a Git LFS pointer"),
+        ("{", 300, "cannot load the tokenizer: "),
+        (byte_pairs().to_str(), 299, "tokenizer: it has 300 tokens, but the model has only 299 embeddings"),
         ("", 300, "a model of 300 tokens, but GPT-2 has 50257 (or 4096); copy the tokenizer.json"),
         ("", 52000, "a model of 52000 tokens, but GPT-2 has 50257 (or 4096); copy the tokenizer.json"),
     ],
@@ -200,18 +200,18 @@ def test_model_writes_the_characters_of_its_corpus(trained, capsys, refusal):
         assert len(said) == len(prompt) + 60 + 1
         assert len(set(said)) > 9
         assert set(said) <= IDS.keys()
-    assert f"vocabulary of {len(IDS)} tokens lacks 'X'" in refusal(sample.main, trained, "--prompt", "the X")
+    assert f"vocabulary of {len(IDS)} tokens does not contain 'X'" in refusal(sample.main, trained, "--prompt", "the X")
 
 
-def test_vocabulary_beside_a_model_is_of_its_last_corpus(tmp_path):
-    """But a run that resumes keeps its own if the corpus does not say which it has."""
+def test_run_directory_has_the_tokenizer_of_its_latest_dataset(tmp_path):
+    """A resumed run keeps its tokenizer, however, if the dataset does not name one."""
     own, of_gpt2 = tmp_path / "own", tmp_path / "gpt2"
     for corpus in (own, of_gpt2):
         corpus.mkdir()
         write_characters(corpus)
     (of_gpt2 / "meta.pkl").unlink()
     said = TokenDataset(own, 8, seed=1).description
-    assert f"in {len(IDS)} tokens of its own: model.vocab_size = {len(IDS)} is enough" in said
+    assert f"custom tokenizer with {len(IDS)} tokens; model.vocab_size = {len(IDS)} is enough" in said
     for corpus, resumes, ids in ((own, False, IDS), (of_gpt2, True, IDS), (of_gpt2, False, {})):
         TokenDataset(corpus, 8, seed=1).write_vocabulary(tmp_path, resumes=resumes)
         assert read_vocabulary(tmp_path) == ids
@@ -223,7 +223,7 @@ class Attack:
 
 
 @pytest.mark.parametrize("meta", [{"stoi": Attack()}, {"stoi": {"a": Attack()}}, {"vocab_size": 65}, {"stoi": 5}, []])
-def test_table_runs_no_code_and_holds_ids(tmp_path, monkeypatch, meta):
+def test_malicious_or_invalid_meta_pkl_is_ignored(tmp_path, monkeypatch, meta):
     monkeypatch.chdir(tmp_path)
     Path("meta.pkl").write_bytes(pickle.dumps(meta))
     assert read_vocabulary(tmp_path) == {}
@@ -238,8 +238,8 @@ def test_any_text_of_known_tokens_is_written_back(tokens, data):
     assert encoding.decode(encoding.encode_ordinary(text)) == text
 
 
-def test_run_has_the_tokens_of_its_first_weights(launcher, tmp_path):
-    """A model may be moved, also best_model.pth alone, and its corpus and its first weights may go."""
+def test_fine_tuned_run_keeps_the_tokenizer_of_the_initial_model(launcher, tmp_path):
+    """The run, or best_model.pth alone, still works after a move, without the dataset and the initial model."""
     model, corpus = tmp_path / "model", tmp_path / "corpus"
     model.mkdir()
     write_older_files(model)
@@ -248,9 +248,9 @@ def test_run_has_the_tokens_of_its_first_weights(launcher, tmp_path):
     prepare(Job(local_files([f"{tmp_path}/a.txt"], "text"), 1, encoding=encoding_of_model(str(model))), corpus)
     sizes = ("model.n_layers=2", "model.n_embd=8", "model.vocab_size=302", "train.n_steps=3")
     refused = launcher.run(f"init_from={model}", *sizes, code=2)
-    assert f"prepare.py --tokenizer {model} --input FILES --out DIR`; if they are the same, copy" in refused.errors[0]
+    assert f"prepare.py --tokenizer {model} --input FILES --out DIR`; if the tokenizers are the" in refused.errors[0]
     run = launcher.run(f"init_from={model}", f"data_dir={corpus}", *sizes, code=0)
-    assert any("documents to train on" in line and " (own-" in line for line in run.log)
+    assert any("; train: " in line and " (tokenizer: own-" in line for line in run.log)
     shutil.rmtree(corpus)
     shutil.rmtree(model)
     moved = run.dir.rename(tmp_path / "moved")

@@ -1,4 +1,4 @@
-"""data/split.py: few long texts give a part of one to validation, never much more than its share, never a blank one."""
+"""data/split.py: with few long documents, validation gets the tail of one, close to the requested size, not blank."""
 
 import os
 
@@ -49,7 +49,7 @@ def test_a_long_text_is_cut_near_its_share(tmp_path, text, end):
 
 @pytest.mark.parametrize("n", [2, 3, 5])
 @pytest.mark.parametrize("fraction", [None, 0.03])
-def test_few_long_texts_lose_a_part_of_one(tmp_path, n, fraction):
+def test_only_one_of_few_long_documents_is_cut(tmp_path, n, fraction):
     texts = [LINES.replace("novel", str(i)) for i in range(n)]
     train, val = split(tmp_path, texts, fraction)
     assert len(val) / (len(train) + len(val)) < (fraction or 0.1) + 0.005
@@ -67,7 +67,7 @@ def test_blank_texts_and_ends_are_not_validated_on(tmp_path):
 
 
 @pytest.mark.parametrize(("n_tokens", "n_val"), [(10**8, 50_000), (10**6, 20_000), (10**5, 10_000)])
-def test_a_single_text_gives_the_share_of_a_corpus(tmp_path, n_tokens, n_val):
+def test_default_validation_size_of_a_single_document(tmp_path, n_tokens, n_val):
     for name, n in (("val", n_tokens), ("train", 0)):
         (tmp_path / f"{name}.bin").touch()
         os.truncate(tmp_path / f"{name}.bin", 2 * n)

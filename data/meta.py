@@ -1,0 +1,81 @@
+"""The schema of meta.json, which describes a prepared corpus: its source, its tokenizer and its two splits."""
+
+import os
+from pathlib import Path
+from typing import Annotated
+
+from pydantic import BaseModel, BeforeValidator, ValidationError
+
+from decent.run.files import new_file
+
+META = "meta.json"
+END_OF_TEXT = 50256  # GPT-2's last token id, which follows every document.
+SMALL_VOCAB = 4096  # GPT-2's first 4,095 tokens plus an end-of-text token: see gpt2_encoding().
+
+# A string that may contain file names. These need not be valid UTF-8, but JSON must be.
+Text = Annotated[str, BeforeValidator(lambda text: text.encode(errors="backslashreplace").decode())]
+
+
+class SplitMeta(BaseModel, frozen=True, extra="forbid", strict=True):
+    """The size and hash of one .bin file."""
+
+    documents: int
+    tokens: int
+    sha256: str
+
+    def describe(self) -> str:
+        unit = "document" if self.documents == 1 else "documents"
+        return f"{self.documents:,} {unit}, {self.tokens:,} tokens"
+
+
+class Meta(BaseModel, frozen=True, extra="forbid", strict=True):
+    """The contents of meta.json."""
+
+    tokenizer: str = "gpt2"
+    vocab_size: int = END_OF_TEXT + 1
+    encoded_by: str  # The tokenizer library and its version.
+    source: Text  # For display only.
+    source_fingerprint: str  # Changes whenever the documents do.
+    documents_left_out: int
+    train: SplitMeta
+    val: SplitMeta
+    left_out: Text = ""  # How many documents were skipped, and why the first one was.
+    val_fraction: float | None = 0.0005  # None means chosen by token count. The default is for files without the key.
+
+    @property
+    def splits(self) -> dict[str, SplitMeta]:
+        return {"train": self.train, "val": self.val}
+
+    @property
+    def has_tokenizer_files(self) -> bool:
+        """Return whether preparation saved a custom tokenizer beside the corpus."""
+        return self.tokenizer.startswith("own") or self.encoded_by.startswith("tokenizers")
+
+    def write(self, folder: Path) -> None:
+        with new_file(folder / META) as file:
+            file.write(self.model_dump_json(indent=2).encode() + b"\n")
+
+    def describe(self) -> str:
+        """Return a one-line summary for the log."""
+        return (
+            f"Dataset: {self.source} (tokenizer: {self.tokenizer}); "
+            f"train: {self.train.describe()}; val: {self.val.describe()}"
+        )
+
+
+def read_meta(data_dir: str | Path) -> Meta | None:
+    """Return the contents of data_dir/meta.json, or None if the file is absent or the directory is inaccessible."""
+    path = Path(data_dir) / META
+    if not os.path.exists(path):
+        return None
+
+    try:
+        return Meta.model_validate_json(path.read_bytes())
+    except OSError as error:
+        raise ValueError(f"{path}: cannot be read: {error.strerror}") from None
+    except ValidationError as error:
+        first_error = error.errors()[0]
+        reason = " ".join([*map(str, first_error["loc"]), first_error["msg"]])
+        raise ValueError(
+            f"{path}: is damaged or belongs to another program ({reason}); move it away or use another directory"
+        ) from None
