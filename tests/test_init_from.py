@@ -14,19 +14,19 @@ from tests.test_resume import at_call, is_rank
 from tests.test_train import assert_refused
 
 
-@pytest.mark.parametrize(("backend", "lacking"), [("decentdp", 9), ("pytorchddp", 9), ("pytorchddp", 1)])
-def test_all_workers_start_with_the_weights_of_transformers(launcher, tmp_path, backend, lacking):
-    """They travel only if a worker lacks them, and not for the first evaluation. Their sizes need no setting."""
+@pytest.mark.parametrize(("backend", "rank_without_model"), [("decentdp", 9), ("pytorchddp", 9), ("pytorchddp", 1)])
+def test_all_workers_start_with_the_weights_of_transformers(launcher, tmp_path, backend, rank_without_model):
+    """Weights are sent only if a rank lacks them, and not for the first evaluation. Sizes come from the model."""
     torch.manual_seed(0)
     sizes = {"vocab_size": VOCAB_SIZE, "n_positions": CONTEXT_LENGTH, "bos_token_id": 0}
     reference = GPT2LMHeadModel(GPT2Config(**sizes, eos_token_id=0, n_embd=256, n_layer=1, n_head=2))
     reference.save_pretrained(tmp_path / "hf")
     options = (f"train.backend={backend}", f"init_from={tmp_path}/hf", "model.n_embd=None", *STILL)
-    first = at_call(1, "run.start.load_first_weights_", "raise OSError", when=is_rank(lacking))
+    first = at_call(1, "run.start.load_first_weights_", "raise OSError", when=is_rank(rank_without_model))
     count = "from tests.multirank.workers import bytes_received as n; print(n())"
     run = launcher.run(*options, first=first + at_call(1, "run.log.RunLog.timed", count), n=2, code=0)
     received = int((run.log_dir.parent / "rank1.out").read_text()) / (4 * reference.num_parameters())
-    assert received > 1 if lacking == 1 else received < 0.1
+    assert received > 1 if rank_without_model == 1 else received < 0.1
     assert any(f"starts with the weights of {tmp_path}/hf" in line for line in run.log)
     models = [state["model"] for state in saved_states(run) if "model" in state]
     assert len(models) == (2 if backend == "decentdp" else 1)
@@ -34,7 +34,7 @@ def test_all_workers_start_with_the_weights_of_transformers(launcher, tmp_path, 
         assert all(torch.equal(model[name], p) for name, p in from_hugging_face(reference.state_dict()).items())
 
 
-def test_losses_before_fine_tuning_count_and_the_same_command_resumes(launcher, tmp_path, tmp_path_factory):
+def test_initial_model_can_stay_best_and_the_same_command_resumes(launcher, tmp_path, tmp_path_factory):
     """A model that training makes worse is not called the best one. Two seeds are validated on the same text."""
     shutil.copytree(launcher.compare_with().dir, base := tmp_path_factory.mktemp("base") / "run")
     worse = [f"init_from={base}", "model.n_heads=None", "model.n_embd=None"]  # it has others than the defaults
@@ -55,7 +55,7 @@ def test_losses_before_fine_tuning_count_and_the_same_command_resumes(launcher, 
 
 
 def test_last_model_has_the_same_loss_in_every_evaluation(launcher):
-    """Whatever the seed and the batch are."""
+    """The loss depends on neither the seed nor the batch size."""
     sample = ("train.seed=1", "log.eval_steps=2"), ("train.seed=2", "train.global_batch_size=4", "log.eval_steps=4")
     base = launcher.compare_with()
     options = (f"init_from={base.dir}/checkpoint", "log.eval_interval=2", "train.n_steps=3", *STILL)

@@ -10,12 +10,12 @@ from transformers import AutoModelForCausalLM
 from data.tokenizer import gpt2_encoding
 from model import total_loss
 from scripts import evaluate, export_hf
-from scripts.run_files import load_gpt
+from scripts.load_model import load_gpt
 from tests.models import CONTEXT, save_model
 
 
 @pytest.mark.parametrize(("n_tokens", "stride"), [(60, CONTEXT), (40, 5), (CONTEXT + 1, 1), (7, CONTEXT)])
-def test_loss_is_that_of_each_token_after_its_context(tmp_path, n_tokens, stride):
+def test_loss_matches_transformers_token_by_token(tmp_path, n_tokens, stride):
     save_model(tmp_path / "best_model.pth", vocab_size=50257)
     assert export_hf.main([str(tmp_path), str(tmp_path / "hf")]) == 0
     reference, tokens = AutoModelForCausalLM.from_pretrained(tmp_path / "hf"), np.arange(n_tokens, dtype=np.uint16) * 97
@@ -30,7 +30,7 @@ def test_loss_is_that_of_each_token_after_its_context(tmp_path, n_tokens, stride
     assert (nats, n_targets) == (pytest.approx(expected, rel=1e-5), n_tokens - 1)
 
 
-def test_model_without_knowledge_has_the_loss_of_chance(tmp_path, capsys):
+def test_uniform_model_has_the_loss_of_chance(tmp_path, capsys):
     save_model(tmp_path / "best_model.pth", vocab_size=50257)
     saved = torch.load(tmp_path / "best_model.pth", weights_only=True)
     torch.save({**saved, "model": {name: 0 * p for name, p in saved["model"].items()}}, tmp_path / "best_model.pth")
@@ -43,21 +43,20 @@ def test_model_without_knowledge_has_the_loss_of_chance(tmp_path, capsys):
         assert capsys.readouterr().out == f"{expected} in windows of 16 tokens; 3 tokens, 12 bytes\n"
 
 
-def test_overlapping_windows_need_no_last_positions(tmp_path, capsys):
-    """There distilgpt2 expects the end of a text, whatever its context is."""
+def test_overlapping_windows_skip_the_last_positions(tmp_path, capsys):
+    """At its last positions, distilgpt2 predicts the end of the text regardless of the context."""
     save_model(tmp_path / "best_model.pth", vocab_size=50257)
     saved = torch.load(tmp_path / "best_model.pth", weights_only=True)
     saved["model"]["wpe.weight"], saved["context_length"] = torch.zeros(64, 8), 64
     saved["model"]["wpe.weight"][-4:] = math.nan
     torch.save(saved, tmp_path / "best_model.pth")
     (tmp_path / "a.txt").write_text("The rain falls on the river and the mill. " * 9)
-    for stride, said in ((5, "in windows of 56 tokens"), (64, "nan nats")):
+    for stride, expected in ((5, "in windows of 56 tokens"), (64, "nan nats")):
         assert evaluate.main([str(tmp_path), str(tmp_path / "a.txt"), "--device=cpu", f"--stride={stride}"]) == 0
-        assert said in capsys.readouterr().out
+        assert expected in capsys.readouterr().out
 
 
-def test_windows_may_be_those_of_another_model(tmp_path, capsys):
-    """A model is compared with one of a lower context_length in windows of the same length."""
+def test_context_length_option_matches_a_shorter_model(tmp_path, capsys):
     save_model(tmp_path / "best_model.pth", vocab_size=50257)
     (tmp_path / "a.jsonl").write_text('{"review": "The rain falls on the river and the mill."}\n' * 9)
     saved = torch.load(tmp_path / "best_model.pth", weights_only=True)
@@ -74,15 +73,16 @@ def test_windows_may_be_those_of_another_model(tmp_path, capsys):
 @pytest.mark.parametrize(
     ("name", "content", "options", "message"),
     [
-        ("a.txt", b"", [], "a.txt: holds no text"),
+        ("a.txt", b"", [], "a.txt: contains no text"),
         ("a.txt", b"\xff", [], "a.txt: not a text in UTF-8"),
-        ("a.bin", b"\xff\xff\xff\xff", [], "a.bin: holds token id 65535, but those of gpt2 end at 50256"),
-        ("a.txt", b"a", ["--stride", "17"], "--stride 17: give 1 to 16; --batch-size 4: give"),
-        ("a.txt", b"a", ["--context-length", "17"], "--context-length 17: this model takes 1 to 16"),
-        ("a.txt", b"a", ["--device", "moon"], "cannot be put on moon: "),
+        ("a.bin", b"\xff\xff\xff\xff", [], "a.bin: contains token id 65535, but the gpt2 tokenizer ends at 50256"),
+        ("a.txt", b"a", ["--stride", "17"], "--stride 17: must be between 1 and the context length, 16"),
+        ("a.txt", b"a", ["--batch-size", "0"], "--batch-size 0: must be at least 1"),
+        ("a.txt", b"a", ["--context-length", "17"], "--context-length 17: must be between 1 and 16"),
+        ("a.txt", b"a", ["--device", "moon"], "cannot be loaded on device moon: "),
     ],
 )
-def test_evaluation_names_a_mistake_in_one_line(tmp_path, refusal, name, content, options, message):
+def test_invalid_input_gives_a_one_line_error(tmp_path, refusal, name, content, options, message):
     save_model(tmp_path / "best_model.pth")
     (tmp_path / name).write_bytes(content)
     assert message in refusal(evaluate.main, tmp_path, tmp_path / name, *options)

@@ -52,7 +52,7 @@ LABELS = {  # of runs with one setting each. A setting is named unless it is a m
 
 
 @pytest.mark.parametrize(("settings", "labels"), LABELS.items())
-def test_labels_hold_what_differs(tmp_path, settings, labels):
+def test_labels_show_the_settings_that_differ(tmp_path, settings, labels):
     runs = [plot.read_run(write_run(tmp_path / f"{i}", setting)) for i, setting in enumerate(settings.split())]
     assert plot.label_runs(runs) == [f"{tmp_path.name}/{i}, {label}" for i, label in enumerate(labels)]
 
@@ -62,7 +62,7 @@ def test_unfinished_runs_are_drawn_with_a_note(tmp_path):
         "no evaluation yet": (),
         "6.000 at step 10, one evaluation": (6,),
         "5.000 at step 20": (6, 5),
-        "nan from step 20 on": (6, nan, nan),
+        "NaN since step 20": (6, nan, nan),
     }
     runs = [write_run(tmp_path / f"{i}", f"train.seed={i}", losses=losses) for i, losses in enumerate(notes.values())]
     fig = plot.draw([plot.read_run(run) for run in runs], panels=True)
@@ -70,6 +70,19 @@ def test_unfinished_runs_are_drawn_with_a_note(tmp_path):
     assert curves(fig) == [[], [[10, 6]], [[10, 6], [20, 5]], [[10, 6]]]
     assert [ax.get_title(loc="left") for ax in fig.axes] == list(plot.TITLES.values())
     assert [curves(fig, panel)[1] for panel in range(1, 5)] == [[[10, 5]], [[10, 0.01]], [[10, 0.5]], [[10, 6000]]]
+
+
+@pytest.mark.parametrize("with_older_run", [False, True])
+def test_network_metrics_get_their_own_panels(tmp_path, with_older_run):
+    runs = [plot.read_run(write_run(tmp_path / "new", losses=[6]))]
+    runs[0].evaluations[0].update(sent_bytes_per_step=2_000_000, network_wait_fraction=0.25)
+    if with_older_run:
+        runs.append(plot.read_run(write_run(tmp_path / "old")))
+
+    fig = plot.draw(runs, panels=True)
+    panels = {ax.get_title(loc="left"): curves(fig, i) for i, ax in enumerate(fig.axes)}
+    assert panels["Sent by rank 0 (MB per step)"] == [[[10, 2]]] + [[]] * with_older_run
+    assert panels["Network wait (% of step time)"] == [[[10, 25]]] + [[]] * with_older_run
 
 
 @pytest.mark.parametrize(
@@ -82,7 +95,7 @@ def test_x_axis_has_a_unit(tmp_path, x, label, first):
     assert curves(fig)[0][0] == [first, 6]
 
 
-def test_smoothing_averages_neighbours_but_keeps_the_start(tmp_path):
+def test_smoothing_averages_neighbors_but_keeps_the_start(tmp_path):
     fig = plot.draw([plot.read_run(write_run(tmp_path / "a", losses=(9, 6, 6, 3)))], neighbours=1)
     assert [y for _, y in curves(fig)[0]] == [9, 7, 5, 4.5]
 
@@ -97,7 +110,7 @@ def test_legend_of_eight_runs_covers_no_data(tmp_path):
     assert box.x1 < fig.bbox.x1
 
 
-def test_image_goes_into_the_run_of_a_file(tmp_path, capsys):
+def test_plot_is_saved_in_the_run_directory(tmp_path, capsys):
     run = write_run(tmp_path / "a")
     with open(run / "metrics.jsonl", "a") as file:
         file.write('{"step": 4')  # a line that is being written
@@ -135,13 +148,13 @@ def test_printed_path_is_the_file(tmp_path, capsys, out):
     assert Path(capsys.readouterr().out.removesuffix("\n")).stat().st_size > 10_000
 
 
-@pytest.mark.parametrize(("out", "reason"), [("a.foo", "'foo' is not supported (supported"), (".", "is a folder")])
-def test_image_without_a_format_is_one_line(tmp_path, refusal, out, reason):
+@pytest.mark.parametrize(("out", "reason"), [("a.foo", "'foo' is not supported (supported"), (".", "is a directory")])
+def test_invalid_output_path_gives_a_one_line_error(tmp_path, refusal, out, reason):
     assert reason in refusal(plot.main, write_run(tmp_path / "run"), "--out", tmp_path / out)
 
 
 @pytest.mark.parametrize(("name", "content"), [("config.toml", "[train\n"), ("metrics.jsonl", "{\n")])
-def test_broken_file_is_one_line(tmp_path, refusal, name, content):
+def test_damaged_file_gives_a_one_line_error(tmp_path, refusal, name, content):
     run = write_run(tmp_path / "a")
     (run / name).write_text(content)
     assert refusal(plot.main, run).startswith(f"plot.py: {run}")

@@ -1,8 +1,8 @@
-"""scripts/predict.py: its table, its conclusion, and one line for each mistake."""
+"""scripts/predict.py: its table, its conclusion, and its errors."""
 
 import pytest
 
-from config import load_config
+from config import BACKENDS, load_config
 from decent.runtime_model import Method
 from scripts import hardware, predict
 from tests.launcher import ROOT
@@ -19,7 +19,7 @@ def test_table_begins_with_the_best_method(tmp_path, capsys):
     options = ["--from", str(tmp_path / "cluster.toml"), "--out", str(tmp_path / "a.png")]
     assert predict.main([CONFIG, "train.gossip_every=3", *options]) == 0
     heading, first, *others = capsys.readouterr().out.splitlines()
-    assert heading.split("  ")[-1] == "keys of [train]"
+    assert heading.split("  ")[-1] == "[train] settings"
     ms, _, _, hours, gpu_hours, _, *keys = first.split()
     assert keys == ["topology=alternating-exp-ring", "island_size=node"]
     evaluations_h = 600 * 200 * (30 * 1024 * 854_770_176 / 1.4e14 / 3) / 3600  # forward takes a third
@@ -33,7 +33,19 @@ def test_table_begins_with_the_best_method(tmp_path, capsys):
     assert (tmp_path / "a.png").stat().st_size > 10_000
 
 
-def test_each_gpu_has_its_usual_share_of_the_peak():
+@pytest.mark.parametrize("backend", ["decentdp", "pytorchddp", "diloco"])
+def test_renamed_backend_gets_the_same_prediction(monkeypatch, backend):
+    monkeypatch.setitem(BACKENDS, "mine", BACKENDS[backend])
+    original = load_config(ROOT / "config/gpt2-small.toml", [f"train.backend={backend}"])
+    renamed = original.model_copy(update={"train": original.train.model_copy(update={"backend": "mine"})})
+
+    method = hardware.configured_method(original, 4, 4)
+    _, work = hardware.plan_work(original, MEASURED, 4, 4)
+    assert hardware.configured_method(renamed, 4, 4) == method
+    assert hardware.memory_bytes(renamed, method, work, 1) == hardware.memory_bytes(original, method, work, 1)
+
+
+def test_default_mfu_depends_on_the_gpu():
     shares = {gpu: hardware.assume_hardware(gpu, None).flops_per_s / hardware.GPUS[gpu].flops for gpu in hardware.GPUS}
     assert (shares["A100"], shares["H100"]) == pytest.approx((0.47, 0.33))
 
@@ -45,14 +57,14 @@ def test_each_gpu_has_its_usual_share_of_the_peak():
         ("--nodes 3 train.topology=alternating-exp-ring", 'use "exp", "ring" or "complete"'),
         ("--nodes 7", "train.global_batch_size = 480 is not divisible by 28 workers"),
         ("--gpu B100", "--gpu B100 is unknown: use A100"),
-        ("--mfu 47", "--mfu 47.0 is not a share"),
+        ("--mfu 47", "--mfu 47.0: must be a fraction"),
         ("--bandwidth 25", "--bandwidth 25 is not a bandwidth such as 25gbit"),
         ("--from none.toml", "none.toml: "),
         (f"--from {CONFIG}", "decent-gpt2-small.toml: flops_per_s: Field required"),
         ("--nodes 4 train.nodes=4", "unknown key train.nodes"),
     ],
 )
-def test_mistake_is_one_line(refusal, arguments, message):
+def test_invalid_input_gives_a_one_line_error(refusal, arguments, message):
     assert message in refusal(predict.main, CONFIG, *arguments.split())
 
 
@@ -71,12 +83,12 @@ def test_memory_of_gpt2_is_what_its_graph_needs(change, gigabytes):
     assert hardware.memory_bytes(cfg, Method(1, 1, "exp"), work, rows=30) / 1e9 == pytest.approx(gigabytes, abs=0.1)
 
 
-def test_gpu_takes_as_many_sequences_as_fit(tmp_path, capsys):
+def test_micro_batch_size_is_the_largest_that_fits(tmp_path, capsys):
     """All 120 would need 71 GB. A run does not fit only if one sequence does not."""
     arguments = [str(ROOT / "config/gpt2-small.toml"), *"--nodes 1 --gpus 4 --out".split(), str(tmp_path / "a.png")]
     assert predict.main(arguments) == 0
     table = capsys.readouterr().out
     assert " 26.9  as configured" in table  # GB, for 40 sequences
-    assert "It does not fit" not in table
+    assert "does not fit" not in table
     assert predict.main([*arguments, "model.n_layers=480"]) == 0
-    assert "It does not fit into 40 GB: no micro_batch_size helps" in capsys.readouterr().out
+    assert "does not fit in 40 GB of GPU memory: even a micro-batch size of 1" in capsys.readouterr().out

@@ -1,4 +1,4 @@
-"""scripts/run_files.py: a run is read as its files say."""
+"""scripts/run_files.py: reading runs, and loading a model as the docs show."""
 
 import json
 import re
@@ -9,8 +9,8 @@ from tests.launcher import ROOT
 from tests.models import save_model
 
 
-def test_tokens_of_a_changed_batch_are_kept(tmp_path):
-    """Older runs have no "tokens" in their first lines: there the configuration gives them."""
+def test_missing_token_counts_come_from_the_configuration(tmp_path):
+    """A run that an older version began has "tokens" only in its later records."""
     (tmp_path / "config.toml").write_text(
         load_config(ROOT / "config/quickstart.toml", ["train.global_batch_size=32"]).to_toml()
     )
@@ -19,7 +19,7 @@ def test_tokens_of_a_changed_batch_are_kept(tmp_path):
     assert [e["tokens"] for e in read_run(tmp_path).evaluations] == [10 * 32 * 128, 999]
 
 
-def test_code_of_the_page_lets_a_model_write(tmp_path, monkeypatch, capsys):
+def test_python_example_in_the_docs_generates_text(tmp_path, monkeypatch, capsys):
     (tmp_path / "log/run").mkdir(parents=True)
     save_model(tmp_path / "log/run/best_model.pth", vocab_size=50257)
     monkeypatch.chdir(tmp_path)

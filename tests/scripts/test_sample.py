@@ -23,19 +23,21 @@ def test_seed_determines_the_continuation_of_the_prompt(tmp_path, capsys):
 
 
 @pytest.mark.parametrize(
-    ("options", "text", "n_more", "said"),
+    ("options", "text", "n_more", "expected"),
     [
-        ([], "\U0001f600 \u65e5!", 1, "\U0001f600 \u65e5!\ufffd"),  # several tokens a letter; the last one is cut
+        ([], "\U0001f600 \u65e5!", 1, "\U0001f600 \u65e5!\ufffd"),  # The last character is incomplete.
         (["--stop"], " rains<|endoftext|> again", 0, " rains"),
         ([], " rains<|endoftext|> again", 0, " rains<|endoftext|> again"),
     ],
 )
-def test_text_has_whole_letters_and_its_end(tmp_path, capsys, monkeypatch, options, text, n_more, said):
+def test_streaming_prints_whole_characters_and_honors_stop(
+    tmp_path, capsys, monkeypatch, options, text, n_more, expected
+):
     save_model(tmp_path / "best_model.pth")
     ids = gpt2_encoding().encode(text, allowed_special="all")
     monkeypatch.setattr("model.GPT.generate", lambda *_, **__: map(torch.tensor, ids + ids[:n_more]))
     assert sample.main([str(tmp_path), "--prompt", "It", *options]) == 0
-    assert capsys.readouterr().out == f"It{said}\n"
+    assert capsys.readouterr().out == f"It{expected}\n"
 
 
 @pytest.mark.parametrize(
@@ -46,5 +48,5 @@ def test_text_has_whole_letters_and_its_end(tmp_path, capsys, monkeypatch, optio
         (["log/run", "--num-samples", 0], "--num-samples 0"),
     ],
 )
-def test_mistake_is_one_line(refusal, arguments, message):
+def test_invalid_input_gives_a_one_line_error(refusal, arguments, message):
     assert message in refusal(sample.main, *arguments)

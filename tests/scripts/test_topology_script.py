@@ -43,9 +43,9 @@ def test_all_topologies_that_fit_are_compared(tmp_path, capsys):
     assert script.main(["--nodes", "3", "--gpus", "2", "--out", str(tmp_path / "a.svg")]) == 0
     *lines, image = capsys.readouterr().out.splitlines()
     assert {line.split(":")[0] for line in lines} == {*script.TOPOLOGIES} - {"alternating-exp-ring"}
-    assert lines[0] == "complete: 1.67 S a step through a network card, the mean after 1 step"
-    assert ">distance to the mean</text>" in Path(image).read_text()
+    assert lines[0] == "complete: each NIC sends 1.67 x model size per step; mixes in 1 step"
+    assert ">Relative distance to the mean</text>" in Path(image).read_text()
 
 
-def test_topology_that_does_not_fit_is_one_line(refusal):
+def test_topology_that_does_not_fit_gives_a_one_line_error(refusal):
     assert 'use "exp", "ring" or "complete"' in refusal(script.main, "alternating-exp-ring", "--nodes", 3)

@@ -1,0 +1,91 @@
+"""Loads a trained model and its tokenizer for inference.
+
+torch is imported inside the functions, so that the commands' --help does not wait for it.
+"""
+
+import os
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Any
+
+from pydantic import ValidationError
+
+from config import ModelConfig
+from data.corpus import END_OF_TEXT, SMALL_VOCAB
+from data.tokenizer import Encoding, gpt2_encoding
+from data.vocabulary import read_encoding
+
+if TYPE_CHECKING:
+    from model import GPT
+
+# A Hugging Face model without tokenizer files is assumed to use GPT-2's tokenizer up to this vocabulary size, which
+# leaves room for padding and added tokens.
+_MAX_PADDED_VOCAB_SIZE = 51_200
+
+
+def load_gpt(source: str, device: str | None = None) -> "tuple[GPT, Encoding]":
+    """Return a model in evaluation mode and its tokenizer. By default the model goes on a GPU if there is one."""
+    from decent.run.model_files import find_model, open_model
+    from model import GPT
+
+    path = find_model(source)
+    sizes, read_weights = open_model(path)
+    context_length = sizes.pop("context_length")
+    cfg = _model_config(source, sizes)
+    encoding = find_encoding(source, path, sizes["vocab_size"])
+
+    device = device or _default_device()
+    try:
+        gpt = GPT(cfg, context_length)
+        gpt.load_weights_(read_weights())
+        return gpt.to(device).eval(), encoding
+    except (ValueError, RuntimeError, AssertionError) as error:  # A CPU-only torch raises AssertionError for "cuda".
+        reason = " ".join(str(error).split())
+        raise ValueError(f"{source} cannot be loaded on device {device}: {reason}") from None
+
+
+def _model_config(source: str, sizes: dict[str, Any]) -> ModelConfig:
+    try:
+        return ModelConfig(**sizes)
+    except ValidationError as error:
+        unsupported = {}
+        for detail in error.errors():
+            key = detail["loc"][-1] if detail["loc"] else "sizes"
+            unsupported[key] = detail["input"]
+        raise ValueError(
+            f"{source}: trained with {unsupported} in [model], which this version of the code does not support; "
+            "use the version that trained it"
+        ) from None
+
+
+def _default_device() -> str:
+    """Return "cuda" if a GPU is usable, else "cpu". Print a warning if only an outdated driver is in the way."""
+    import torch
+
+    from decent.ranks.driver import explain_old_driver
+
+    warning = explain_old_driver(os.environ.get("CUDA_VISIBLE_DEVICES"))  # noqa: TID251
+    if warning:
+        print(warning, file=sys.stderr)
+    return "cuda" if torch.cuda.is_available() else "cpu"
+
+
+def find_encoding(source: str, path: Path, n_tokens: int) -> Encoding:
+    """Return the tokenizer stored with the model at `path` or with its dataset, or else GPT-2's if the size fits."""
+    from decent.run.model_files import CONFIG, list_vocabularies
+
+    for location in list_vocabularies(path):
+        encoding = read_encoding(location, n_tokens)
+        if encoding is not None:
+            return encoding
+
+    is_hugging_face = (path / CONFIG).exists()
+    max_vocab_size = _MAX_PADDED_VOCAB_SIZE if is_hugging_face else 2**16
+    if n_tokens == SMALL_VOCAB or END_OF_TEXT < n_tokens <= max_vocab_size:
+        return gpt2_encoding(n_tokens)
+    raise ValueError(
+        f"{source}: no tokenizer found, and GPT-2's does not fit a vocabulary of {n_tokens} tokens "
+        f"(it has {END_OF_TEXT + 1}, or {SMALL_VOCAB} when truncated); copy the tokenizer.json or meta.pkl of the "
+        "model's dataset into its directory, or convert older tokenizer files with transformers: "
+        f'AutoTokenizer.from_pretrained("{source}").save_pretrained(DIR)'
+    )
