@@ -55,6 +55,7 @@ def measure_links(world: World, parameter_bytes: int) -> tuple[dict[str, float],
 
     if n_local > 1:
         node_group, _ = dist.new_subgroups(n_local)
+        assert isinstance(node_group, dist.ProcessGroup)
         all_reduce, rate, latency_s = measure_all_reduce(world, node_group, parameter_bytes)
         links |= {"local_bandwidth": rate, "local_latency_s": latency_s}
         traffic.append(all_reduce)
