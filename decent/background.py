@@ -1,35 +1,77 @@
-"""Runs an exchange beside the computation: in a thread under gloo, in a CUDA stream of its own under NCCL."""
+"""Running an exchange in the background of compute: in a thread under gloo, on its own CUDA stream under NCCL."""
 
+import atexit
+import time
+import weakref
 from collections.abc import Callable
-from concurrent.futures import Future, ThreadPoolExecutor
-from typing import Any
+from concurrent.futures import Future
+from contextlib import suppress
+from queue import SimpleQueue
+from typing import Protocol, cast
 
 import torch
 
-from decent.ranks.liveness import wait_for_gpu
+from decent.ranks.waiting import fulfill, start_daemon, wait_for_future, wait_for_gpu
+
+Job = tuple[Future[None], Callable[[], None]]
+
+
+class Background(Protocol):
+    def run(self, function: Callable[[], None]) -> None:
+        """Start a function and return at once. The previous one must have been waited for."""
+        ...
+
+    def wait(self) -> float:
+        """Wait until the function is done, and raise its error. Return the seconds for which compute stood still."""
+        ...
 
 
 class Thread:
-    """Runs one function at a time in a thread; gloo's calls release the interpreter while they wait."""
+    """Runs one function at a time in a daemon thread. gloo's calls release the GIL while they wait."""
 
     def __init__(self) -> None:
-        self._executor = ThreadPoolExecutor(max_workers=1, thread_name_prefix="gossip")
+        self._jobs: SimpleQueue[Job | None] = SimpleQueue()
         self._running: Future[None] | None = None
 
-    def run(self, function: Callable[[], None]) -> None:
-        self._running = self._executor.submit(function)
+        jobs = self._jobs
+        start_daemon(lambda: _serve(jobs), name="gossip")
+        weakref.finalize(self, jobs.put, None).atexit = False
+        _threads.add(self)
 
-    def wait(self) -> None:
-        """Wait until the function has returned. Raises what it raised."""
+    def run(self, function: Callable[[], None]) -> None:
+        self._running = Future()
+        self._jobs.put((self._running, function))
+
+    def wait(self) -> float:
+        start_s = time.perf_counter()
         if self._running is not None:
-            self._running.result()
+            wait_for_future(self._running)
+        return time.perf_counter() - start_s
+
+
+_threads: weakref.WeakSet[Thread] = weakref.WeakSet()
+
+
+def _serve(jobs: SimpleQueue[Job | None]) -> None:
+    while job := jobs.get():
+        fulfill(*job)
+        del job  # An idle thread must not keep a model alive.
+
+
+@atexit.register
+def _finish_exchanges() -> None:
+    """Let exchanges in flight finish before Python shuts down. The peers still need them."""
+    for thread in list(_threads):
+        with suppress(Exception):
+            thread.wait()
 
 
 class CudaStream:
     """Queues a function's kernels and collectives on a stream of its own."""
 
     def __init__(self, device: torch.device, timeout_s: float | None) -> None:
-        self._stream = torch.cuda.Stream(device, priority=-1)  # first, when a multiprocessor becomes free
+        # With a high priority, its kernels go first whenever a multiprocessor becomes free.
+        self._stream = torch.cuda.Stream(device, priority=-1)
         self._timeout_s = timeout_s
 
     def run(self, function: Callable[[], None]) -> None:
@@ -37,17 +79,24 @@ class CudaStream:
         with torch.cuda.stream(self._stream):
             function()
 
-    def wait(self) -> None:
-        """Wait until the GPU is done with them. Raises what wait_for_gpu raises."""
+    def wait(self) -> float:
+        # The host runs ahead of the GPU. Its wait costs nothing until the compute stream has run out of work.
+        compute_stream = torch.cuda.current_stream()
+        wait_for_gpu(lambda: self._stream.query() or compute_stream.query(), self._timeout_s)
+
+        idle_since_s = time.perf_counter()
         wait_for_gpu(self._stream.query, self._timeout_s)
+        return time.perf_counter() - idle_since_s
 
 
 def wait_for_collectives(device: torch.device, timeout_s: float | None) -> None:
-    """Wait for the collectives on a GPU's current stream, as wait_for_gpu does. On a CPU they are done."""
+    """Wait for everything on a GPU's current stream, unless a rank is lost. On a CPU there is nothing to wait for."""
     if device.type == "cuda":
         wait_for_gpu(torch.cuda.current_stream(device).query, timeout_s)
 
 
-def mark(device: torch.device) -> Any:
-    """Return an event behind all that is queued on a GPU's current stream. On a CPU it is done: None."""
-    return torch.cuda.current_stream(device).record_event() if device.type == "cuda" else None
+def mark(device: torch.device) -> torch.cuda.Event | None:
+    """Return an event behind everything that is queued on a GPU's current stream, or None on a CPU."""
+    if device.type != "cuda":
+        return None
+    return cast(torch.cuda.Event, torch.cuda.current_stream(device).record_event())

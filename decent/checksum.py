@@ -1,38 +1,48 @@
-"""Comparison of tensors between workers. Only a checksum travels: a slow network needs minutes for the tensors."""
+"""Comparing tensors across ranks by checksum. On a slow network, sending the tensors would take minutes."""
 
 from collections.abc import Iterable
-from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
-from decent.ranks import rendezvous
+from decent.ranks import groups
+from decent.ranks.waiting import wait_for_work
 
-CHUNK = 2**16  # integers that are summed at a time: with their weights they fit into a processor's cache
+CHUNK = 2**16  # integers per partial sum; together with their weights they fit into a CPU's cache
 
 
-def are_equal(tensors: Iterable[Tensor], group: Any = None) -> bool:
-    """Return whether all workers of a group hold the same bits. A collective; None means all workers."""
-    group = group or rendezvous.cpu_group
-    sums: list[Any] = [None] * dist.get_world_size(group)
-    dist.all_gather_object(sums, checksum(tensors), group=group)
-    return len(set(sums)) == 1
+def are_equal(tensors: Iterable[Tensor], group: dist.ProcessGroup | None = None) -> bool:
+    """Return whether the tensors are bitwise identical on all ranks of a group, by default all ranks. A collective."""
+    group = group or groups.cpu_group
+    device = torch.device("cuda", torch.cuda.current_device()) if dist.get_backend(group) == "nccl" else groups.CPU
+
+    # The maximum of ~x is the complement of the minimum of x, so one all-reduce yields both extremes.
+    local = checksum(tensors)
+    extremes = torch.tensor([local, ~local], device=device)
+    wait_for_work(dist.all_reduce(extremes, dist.ReduceOp.MAX, group=group, async_op=True), device)
+    return bool(extremes[0] == ~extremes[1])
 
 
 @torch.no_grad()
 def checksum(tensors: Iterable[Tensor]) -> int:
-    """Return 64 bits that depend on each bit of the tensors and on its place, the same ones on every device.
+    """Return 64 bits that depend on every bit of the tensors and on its position, the same on every device.
 
-    A chunk of integers x_i of 32 bits has the sum of w_i x_i modulo 2^64, with random w_i that are always the same; the
-    sums of all chunks are summed in the same way. Two different chunks have equal sums with a probability of at most
-    2^-33: x_i - y_i has at most 31 factors 2, so no more than 2^31 values of w_i make up for it.
+    The checksum of a chunk of 32-bit integers x_i is the sum of w_i x_i modulo 2^64, with fixed random weights w_i. The
+    checksums of the chunks are combined in the same way. Two different chunks collide with a probability of at most
+    2^-33: x_i - y_i has at most 31 factors of 2, so at most 2^31 values of w_i can cancel the other terms.
     """
-    integers = (x.reshape(-1).view(torch.int32 if x.element_size() >= 4 else torch.uint8) for x in tensors)
-    chunks = [chunk for x in integers for chunk in x.split(CHUNK)]
+    chunks = []
+    for tensor in tensors:
+        integer_dtype = torch.int32 if tensor.element_size() >= 4 else torch.uint8
+        chunks += tensor.reshape(-1).view(integer_dtype).split(CHUNK)
+
     generator = torch.Generator().manual_seed(0)
     weights = torch.randint(-(2**63), 2**63 - 1, (CHUNK,), generator=generator).to(chunks[0].device)
+
+    # Write into one tensor: many small results between the large products would fragment the heap.
     sums = weights.new_empty(len(chunks))
     for total, chunk in zip(sums, chunks, strict=True):
-        torch.sum(chunk * weights[: len(chunk)], 0, out=total)  # new sums would scatter the products in memory
+        torch.sum(chunk * weights[: len(chunk)], 0, out=total)
+
     return int(sums) if len(sums) == 1 else checksum([sums])

@@ -1,31 +1,32 @@
-"""One averaging of a part of the parameters, in the background of the computation.
+"""One gossip exchange: averaging a fragment of the parameters with this step's peers, in the background of compute.
 
-    start      the part sets off; training goes on
-    finish_    x_i <- mean of x_j over the group of worker i, with the weights of decent/topology.py
+    start      begin sending the fragment, and return to training
+    finish_    x_i <- sum_j W[i,j] x_j, with the weights from topology.py
 
-It is written as ordinary blocking calls, which run beside the computation. How a group averages depends on its size:
+The communication is written as ordinary blocking calls, which run in a thread (gloo) or on a CUDA stream (NCCL). The
+algorithm depends on who averages:
 
-* Two workers keep some messages under way in both directions: one large send and one large receive would take turns.
-* Two nodes divide the part into shards, one for each of their workers. Worker l gets the mean of shard l over its node,
-  exchanges it with worker l of the other node, and gives the average to its node. So the parameters leave a node once.
-* Two islands do the same without the first mean: their workers are equal.
-* Any other group uses an all-reduce.
+* Two ranks send each other chunks, with several in flight, so that the link is busy in both directions.
+* Two nodes split the fragment into one shard per local rank. Rank l reduces shard l over its node, exchanges it with
+  rank l of the other node, and broadcasts the average to its node. So the parameters leave each node only once.
+* Two islands do the same without the reduction, because an island's ranks already hold the same parameters.
+* Any larger group uses an all-reduce.
 
-A buffer holds all parameters; a part of it travels in a step; a shard is one worker's share of the part; a message is
-what is sent at once; and a block, in eight bits, is 1,024 parameters with one width.
+From large to small: a buffer holds all parameters of one dtype, a fragment is what one step exchanges, a shard is one
+rank's part of a fragment, a chunk is one message, and a block is 1,024 parameters that share an int8 scale.
 
-In eight bits a parameter x is a whole number q = round(x / width), of which a worker sends the last eight bits. The
-receiver takes the q with these bits that is nearest to its own x / width. This is right while the two are less than 127
-widths apart. So before a part travels, those who average it compare how much each block has changed of late, and
-choose its width: decent/modulo.py.
+The codec (codes.py) decides what goes on the wire. In int8, a parameter x becomes the integer q = round(x / scale), and
+only the low 8 bits of q are sent. The receiver picks the q with those bits that is closest to its own x / scale, which
+is correct while the two ranks differ by less than 127 scales. To guarantee that, the ranks first compare how much each
+block has changed lately, and derive its scale from that (modulo.py).
 """
 
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import NamedTuple, cast
 
 import torch
 import torch.distributed as dist
@@ -33,48 +34,34 @@ from torch import Tensor
 from torch.nn.functional import pad
 from torch.profiler import record_function
 
-from decent import background  # a thread on CPUs, a stream on GPUs
-from decent.codes import INT4, EightBits, Fractions  # numbers of eight bits: for parameters, and for first moments
-from decent.moments import Moments  # an optimizer's, of which a part travels too
-from decent.ranks.rendezvous import CLOSED, close_at_end, group_timeout  # of process groups
+from decent import background
+from decent.backend import Traffic
+from decent.codes import INT4, Codec, EightBits, Fractions, ParameterCodec, Plain
+from decent.moments import Moments
+from decent.ranks.groups import CLOSED, close_at_end, new_group
+from decent.ranks.waiting import communicating
 from decent.topology import BLOCK, Group, Topology, choose_part, plan_group
 
-MESSAGE = {"gloo": 2**18, "nccl": 2**24}  # fewest numbers in a message: each message costs time
-SHARE = {"gloo": 0, "nccl": 1 / 20}  # that is, at most 20 messages: each is up to 41 kernels, and a GPU queues 1,000
-AHEAD = 8  # messages that are under way when the next one is sent
+MIN_CHUNK_NUMEL = {"gloo": 2**18, "nccl": 2**24}  # Every message has a fixed cost.
+MIN_CHUNK_FRACTION = {"gloo": 0, "nccl": 1 / 20}  # A chunk takes up to 41 kernels, and a GPU queues only 1,000.
+CHUNKS_IN_FLIGHT = 8
 
 
-class Plain:
-    """Numbers travel as they are, or rounded to a dtype. `EightBits` is another such code, with the same methods."""
+class PendingChunk(NamedTuple):
+    """A chunk whose send and receive have been posted but not yet waited for."""
 
-    def __init__(self, dtype: torch.dtype | None = None) -> None:
-        self._dtype = dtype
-        self.past: dict[str, Any] = {}  # what a code remembers of earlier exchanges, and needs to resume: nothing
-
-    def agree(self, x: Tensor, *_: Any, repeats: bool) -> tuple[Tensor, None]:
-        """Return a place for the average of x, and the scale on which the workers agree: none is needed."""
-        return torch.empty_like(x), None
-
-    def encode(self, x: Tensor, scale: None) -> Tensor:
-        """Return what is sent of x."""
-        return x if self._dtype is None else x.to(self._dtype)
-
-    def average(self, x: Tensor, ours: Tensor, theirs: Tensor, scale: None, weight: float, out: Tensor) -> None:
-        """Set `out` to the mean of two workers, of which this one has x and sent `ours`; weight: that of `theirs`."""
-        if self._dtype is None:
-            torch.add(ours, theirs, alpha=weight / (1 - weight), out=out).mul_(1 - weight)  # out is one of the two
-        else:  # one adds a share of the difference, and the other subtracts it: the mean over all workers stays
-            torch.add(x, theirs.to(x.dtype).sub_(ours), alpha=weight, out=out)
-
-    def restart(self, common: list[Tensor], past: dict[str, Any] | None = None) -> None:
-        """Count changes from `common`, which all workers know: nothing to do."""
+    span: slice
+    sent: Tensor
+    received: Tensor
+    scales: Tensor | None
+    works: list[dist.Work]
 
 
 class Exchange:
-    """Averages parts of `buffers` over the groups of a topology.
+    """Averages fragments of flat buffers over the groups of a topology. Creating it is a collective.
 
-    A buffer is 1-D, of whole blocks for each worker. Nothing may write to it between `start` and `wait` or `finish_`.
-    timeout_s limits the wait for a peer; None means PyTorch's default. A ValueError says that comm_dtype does not fit.
+    A buffer's length must be a multiple of BLOCK * world size. Nothing may write to it while an exchange is in flight.
+    Raises a ValueError if the topology cannot send comm_dtype.
     """
 
     def __init__(
@@ -87,190 +74,289 @@ class Exchange:
     ) -> None:
         if comm_dtype is not None and topology.name == "complete":
             # Rounding inside an all-reduce would move the mean in every step, by as much as an update does.
-            raise ValueError(f'topology "complete" cannot send {comm_dtype}: use "exp", "ring" or float32')
-        self._comm_dtype, self._buffers, self._backend = comm_dtype, buffers, dist.get_backend()
+            raise ValueError(f'topology "complete" cannot send {comm_dtype}: use "exp" or "ring", or send float32')
+
+        self._buffers = buffers
+        self._comm_dtype = comm_dtype
+        self._backend = dist.get_backend()
         self.plan(topology)
-        self.peers: tuple[int, ...] = ()  # ranks that take part in the exchange in flight, this one included
-        self._averages: list[tuple[Tensor, Callable[[Tensor], object]]] = []  # and what writes each to its place
+
+        self.traffic = Traffic()
+        self.peers: tuple[int, ...] = ()  # the ranks in the exchange in flight, including this one
+        self._write_backs: list[Callable[[], object]] = []  # Each copies one average of that exchange into place.
+        self._in_flight_traffic = Traffic()
+
         device = buffers[0].device
-        self._background = background.CudaStream(device, timeout_s) if device.type == "cuda" else background.Thread()
-        # gloo matches calls by their order, which a thread of its own cannot share with the rest of the program.
-        timeout = group_timeout(timeout_s, device)
-        self._everyone: Any = dist.group.WORLD if self._backend == "nccl" else dist.new_group(timeout=timeout)
-        self._opened: dict[tuple[int, ...], Any] = {
-            ranks: self._everyone if len(ranks) == topology.world_size else dist.new_group(list(ranks), timeout)
-            for ranks in list_collectives(topology)
-        }
-        if device.type == "cpu":
+        self._background: background.Background
+        self._world_group: dist.ProcessGroup | None
+        if device.type == "cuda":
+            self._background = background.CudaStream(device, timeout_s)
+            self._world_group = dist.group.WORLD
+        else:
+            # gloo matches calls by their order, so the thread cannot share a group with the rest of the program.
+            self._background = background.Thread()
+            self._world_group = new_group(device, timeout_s)
             close_at_end(self._close)
 
+        self._process_groups = {
+            ranks: self._world_group if len(ranks) == topology.world_size else new_group(device, timeout_s, ranks)
+            for ranks in list_collectives(topology)
+        }
+
     def plan(self, topology: Topology) -> None:
-        """Average by this topology from now on. It has the rounds of the one before, maybe with other weights."""
+        """Use this topology from now on. Only its weights may differ from the previous one's."""
         self._topology = topology
         self._groups = [plan_group(topology, round_, dist.get_rank()) for round_ in range(topology.period)]
-        has_eight_bits = self._comm_dtype in (torch.int8, INT4)
-        self.code = EightBits(topology, self._buffers) if has_eight_bits else Plain(self._comm_dtype)
+
+        uses_int8 = self._comm_dtype in (torch.int8, INT4)
+        self.code: ParameterCodec = EightBits(topology, self._buffers) if uses_int8 else Plain(self._comm_dtype)
 
     def connect(self, round_: int) -> None:
-        """Exchange a few zeros as in this round: this opens the connections."""
+        """Open the connections of a round by exchanging a few zeros."""
         group = self._groups[round_]
         self.peers = group.ranks
         zeros = self._buffers[0].new_zeros(len(group.shard_owners) * BLOCK)
-        self._background.run(partial(self._average, group, zeros, zeros.clone(), Plain(), None))
+        self._background.run(partial(self._average, group, zeros, out=zeros.clone(), codec=Plain()))
         self.drop()
 
     @torch.no_grad()
-    def start(self, step: int, n_parts: int = 1, moments: "Moments | None" = None, *, repeats: bool = False) -> None:
-        """Start exchange number `step`, of a part of the buffers, and return at once. `finish_` takes the averages.
+    def start(self, step: int, n_parts: int = 1, moments: Moments | None = None, *, repeats: bool = False) -> None:
+        """Start exchange number `step`, for one of n_parts fragments of each buffer, and return at once.
 
-        repeats: it was under way when the checkpoint was saved from which the run resumes.
+        `repeats` means that the run resumes from a checkpoint that had this exchange in flight.
         """
-        if self._everyone is None and dist.get_world_size() > 1:
+        if self._world_group is None and dist.get_world_size() > 1:
             raise RuntimeError(CLOSED)
-        part, round_ = choose_part(step, n_parts)
-        parts = [self._topology.slice_of(part, n_parts, len(x)) for x in self._buffers]
-        rounds = [round_, moments.next_round(step, n_parts, self._topology.period) if moments else round_]
-        groups = [self._groups[i % len(self._groups)] for i in rounds]
-        self.peers = tuple(sorted({rank for group in groups for rank in (*group.ranks, *group.shard_owners)}))
-        if moments and moments.exact:
+
+        # The parameters and the momentum go through their fragments at different speeds, so their rounds may differ.
+        period = self._topology.period
+        fragment_index, round_ = choose_part(step, n_parts)
+        momentum_round = round_ if moments is None else moments.next_round(step, n_parts, period)
+        group = self._groups[round_ % period]
+        momentum_group = self._groups[momentum_round % period]
+
+        if moments is not None and moments.exact:
             self.peers = tuple(range(self._topology.world_size))
-        self._background.run(partial(self._run, *groups, parts, moments, repeats))
+        else:
+            peers = {*group.ranks, *group.shard_owners, *momentum_group.ranks, *momentum_group.shard_owners}
+            self.peers = tuple(sorted(peers))
 
-    def wait(self) -> None:
-        """Wait until the averages are there and the buffers are free again. Raises what the exchange raised."""
-        self._background.wait()
+        @torch.no_grad()  # The grad mode is thread-local.
+        def exchange() -> None:
+            with record_function(f"gossip.{group.kind}"):
+                if moments is not None:
+                    self._exchange_momentum(momentum_group, moments)
+                for buffer_index, buffer in enumerate(self._buffers):
+                    fragment = self._topology.slice_of(fragment_index, n_parts, len(buffer))
+                    self._exchange_fragment(group, buffer_index, fragment, repeats=repeats)
 
-    def drop(self) -> None:
-        """Wait for the exchange in flight, if there is one, and forget its averages."""
-        self.wait()
-        self.peers, self._averages = (), []
+        self._background.run(exchange)
+
+    def wait(self) -> float:
+        """Wait for the averages, and raise the exchange's error. Return the seconds for which compute stood still."""
+        stall_s = self._background.wait()
+        self.traffic.sent_bytes += self._in_flight_traffic.sent_bytes
+        self._in_flight_traffic = Traffic()
+        return stall_s
 
     @torch.no_grad()
     def finish_(self) -> None:
-        """Set the part of each buffer to its average. Without a new start, change nothing."""
-        self.wait()
-        for average, write in self._averages:
-            write(average)
+        """Wait for the exchange in flight, if there is one, and overwrite its fragments with their averages."""
+        self.traffic.wait_s += self.wait()
+        for write_back in self._write_backs:
+            write_back()
         self.drop()
 
+    def drop(self) -> None:
+        """Wait for the exchange in flight, if there is one, and discard its averages."""
+        self.wait()
+        self.peers = ()
+        self._write_backs = []
+
     def _close(self) -> None:
-        """Let go of gloo's groups after the exchange in flight, whose averages stay."""
-        with suppress(Exception):  # which mix has raised, or nobody needs to know any more
+        """Release gloo's process groups once the exchange in flight has ended. Its averages stay available."""
+        with suppress(Exception):  # Either mix() has raised it already, or nobody needs the result.
             self.wait()
-        self._everyone, self._opened = None, {}
+        self._world_group = None
+        self._process_groups = {}
 
-    @torch.no_grad()
-    def _run(
-        self, group: Group, group_of_moments: Group, parts: list[slice], moments: "Moments | None", repeats: bool
-    ) -> None:
-        """Average everything that travels in a step."""
-        with record_function(f"gossip.{group.kind}"):
-            if moments and (moments.exact or group_of_moments.kind != "stay"):
-                x = moments.read()  # a copy
-                x = pad(x, (0, -len(x) % (len(group_of_moments.shard_owners) * BLOCK)))
-                if moments.exact:
-                    self._all_reduce(x, x, self._everyone, self._topology.weight_of(dist.get_rank()))
-                else:
-                    self._average(group_of_moments, x, x, Fractions(), None)
-                self._averages.append((x, moments.write_))
-            for i, (buffer, part) in enumerate(zip(self._buffers, parts, strict=True)):
-                x = buffer[part]
-                if len(x) and (self.code.past or group.kind != "stay"):  # eight bits also need to know what stays
-                    size, compare = self._size_of_message(len(x)), partial(self._compare, group)
-                    average, agreed = self.code.agree(x, i, part, size, compare, repeats=repeats)
-                    self._average(group, x, average, self.code, agreed)
-                    self._averages.append((average, x.copy_))
+    # Everything below runs in the background.
 
-    def _compare(self, group: Group, ours: Tensor) -> list[Tensor]:
-        """Return the largest values on our side, and those of each rank that we send to or receive from."""
-        if group.kind in ("two_nodes", "all_reduce"):
-            side = group.shard_owners if group.kind == "two_nodes" else group.ranks
-            dist.all_reduce(ours, dist.ReduceOp.MAX, group=self._opened[side])
-        theirs = {rank: torch.empty_like(ours) for rank in (group.send_to, group.receive_from) if rank is not None}
-        receives = [dist.P2POp(dist.irecv, values, rank, self._everyone) for rank, values in theirs.items()]
-        sends = [dist.P2POp(dist.isend, ours, rank, self._everyone) for rank in theirs]
-        _wait(dist.batch_isend_irecv([*receives, *sends]) if theirs else [])
-        return [ours, *theirs.values()]
+    def _exchange_fragment(self, group: Group, buffer_index: int, fragment: slice, *, repeats: bool) -> None:
+        x = self._buffers[buffer_index][fragment]
+        codec = self.code
 
-    def _size_of_message(self, n: int) -> int:
-        """Return how many of n numbers travel in a message: whole blocks."""
-        return max(MESSAGE[self._backend], math.ceil(n * SHARE[self._backend] / BLOCK) * BLOCK)
-
-    def _average(self, group: Group, x: Tensor, average: Tensor, code: Any, agreed: Tensor | None) -> None:
-        """Set `average` to the mean of x over the group. Each worker on our side does this for a shard."""
-        if group.kind == "stay":
-            average.copy_(x)
+        # A rank without a peer in this round has nothing to do, unless its codec must record the round.
+        if len(x) == 0 or (group.kind == "stay" and not codec.is_stateful):
             return
-        n, mine = len(group.shard_owners), group.shard_owners.index(dist.get_rank())
-        ours, shards = x.view(n, -1), average.view(n, -1)
-        size = self._size_of_message(shards.shape[1])
-        messages = [slice(i, i + size) for i in range(0, shards.shape[1], size)]
-        if group.kind == "all_reduce":
-            self._all_reduce(ours[mine], shards[mine], self._opened[group.ranks], group.ours)
-            done: Iterable[slice] = messages
+
+        compare = partial(self._compare_bounds, group)
+        average, scales = codec.agree(x, buffer_index, fragment, self._chunk_size(len(x)), compare, repeats=repeats)
+        self._average(group, x, out=average, codec=codec, scales=scales)
+        self._write_backs.append(partial(x.copy_, average))
+
+    def _exchange_momentum(self, group: Group, moments: Moments) -> None:
+        if group.kind == "stay" and not moments.exact:
+            return
+
+        x = moments.read()  # a copy
+        x = pad(x, (0, -len(x) % (len(group.shard_owners) * BLOCK)))
+        if moments.exact:
+            self._all_reduce(x, self._topology.weight_of(dist.get_rank()), self._world_group, out=x)
         else:
-            reduced = []  # for each message, what to wait for
-            if group.kind == "two_nodes":  # some messages are summed inside a node while others are between the nodes
-                torch.mul(ours, group.ours, out=shards)
-                reduced = [self._on_our_side(dist.reduce, message, shards, group) for message in messages]
-                ours = shards
-            agreed = None if agreed is None else agreed.view(len(agreed), n, -1)[:, mine]  # a number for each block
-            done = self._exchange_shard(group, ours[mine], shards[mine], code, agreed, messages, reduced)  # as it loops
-        works = []
-        for message in done:
-            works += self._on_our_side(dist.broadcast, message, shards, group) if n > 1 else []
-        _wait(works)
+            self._average(group, x, out=x, codec=Fractions())
+        self._write_backs.append(partial(moments.write_, x))
 
-    def _exchange_shard(
-        self, group: Group, x: Tensor, average: Tensor, code: Any, agreed: Any, places: list[slice], reduced: list[Any]
-    ) -> Iterator[slice]:
-        """Set average to the mean of x and theirs, and yield each message that is done.
+    def _average(self, group: Group, x: Tensor, *, out: Tensor, codec: Codec, scales: Tensor | None = None) -> None:
+        """Write the weighted mean of x over the group to `out`. Each rank of a node or island averages one shard."""
+        if group.kind == "stay":
+            out.copy_(x)
+            return
 
-        If our node reduces x to a sum, in the place of the average, reduced[i] is over when message i is there.
+        n_shards = len(group.shard_owners)
+        local = group.shard_owners.index(dist.get_rank())
+        x_shards = x.view(n_shards, -1)
+        out_shards = out.view(n_shards, -1)
+        chunks = self._split_into_chunks(x_shards.shape[1])
+        if scales is not None:
+            scales = scales.view(len(scales), n_shards, -1)[:, local]  # (peers, blocks of the local shard)
+
+        # Between nodes, first sum each shard over the node. Later chunks are summed while earlier ones are being sent.
+        node_sums = []
+        if group.kind == "two_nodes":
+            torch.mul(x_shards, group.ours, out=out_shards)
+            node_sums = [self._for_each_shard(dist.reduce, group, out_shards[:, chunk]) for chunk in chunks]
+            x_shards = out_shards
+
+        # As soon as a chunk is averaged, broadcast it to the other ranks of the node or island.
+        broadcasts: list[dist.Work] = []
+
+        def share(chunk: slice) -> None:
+            if n_shards > 1:
+                broadcasts.extend(self._for_each_shard(dist.broadcast, group, out_shards[:, chunk]))
+
+        if group.kind == "all_reduce":
+            self._all_reduce(x_shards[local], group.ours, self._process_groups[group.ranks], out=out_shards[local])
+            for chunk in chunks:
+                share(chunk)
+        else:
+            self._average_with_peer(
+                group,
+                x_shards[local],
+                out=out_shards[local],
+                codec=codec,
+                scales=scales,
+                node_sums=node_sums,
+                on_averaged=share,
+            )
+        _wait(broadcasts)
+
+    def _average_with_peer(
+        self,
+        group: Group,
+        x: Tensor,
+        *,
+        out: Tensor,
+        codec: Codec,
+        scales: Tensor | None,
+        node_sums: list[list[dist.Work]],
+        on_averaged: Callable[[slice], None],
+    ) -> None:
+        """Average the shard x with the peer's, as a pipeline of chunks.
+
+        If node_sums is not empty, x is still being summed over this node, and node_sums has one entry per chunk.
         """
-        under_way: deque[Any] = deque()
-        for i in range(len(places) + AHEAD):
-            if i < len(places):
-                place = places[i]
-                if reduced:
-                    _wait(reduced[i])
-                    x[place].mul_(1 / len(group.shard_owners))
-                scale = None if agreed is None else agreed[:, place.start // BLOCK : place.stop // BLOCK]
-                ours = code.encode(x[place], scale)
-                # Receive straight into the average where its place is free: no memory beside the averages.
-                theirs = average[place] if ours.dtype == x.dtype and not reduced else torch.empty_like(ours)
-                # Receive first: under gloo it tells the peer that it may send, and must not queue behind our message.
-                receive = dist.P2POp(dist.irecv, theirs, group.receive_from, self._everyone)
-                send = dist.P2POp(dist.isend, ours, group.send_to, self._everyone)
-                under_way.append((place, ours, theirs, scale, dist.batch_isend_irecv([receive, send])))
-            if i >= AHEAD and under_way:
-                place, ours, theirs, scale, works = under_way.popleft()
-                _wait(works)
-                code.average(x[place], ours, theirs, scale, group.theirs, out=average[place])
-                yield place
 
-    def _all_reduce(self, x: Tensor, average: Tensor, opened: Any, weight: float) -> None:
-        torch.mul(x, weight / dist.get_world_size(opened), out=average)
-        dist.all_reduce(average, group=opened)
+        def post(index: int, span: slice) -> PendingChunk:
+            if node_sums:
+                _wait(node_sums[index])
+                x[span].mul_(1 / len(group.shard_owners))
 
-    def _on_our_side(self, call: Callable[..., Any], place: slice, shards: Tensor, group: Group) -> list[Any]:
-        """Start a reduce or broadcast of a message of each shard, to or from its worker."""
-        side = self._opened[group.shard_owners]
-        # Not reduce_scatter and all_gather, for which gloo takes 4 and 8 times as long.
-        owned = zip(group.shard_owners, shards, strict=True)
-        return [call(shard[place], rank, group=side, async_op=True) for rank, shard in owned]
+            chunk_scales = None if scales is None else scales[:, span.start // BLOCK : span.stop // BLOCK]
+            sent = codec.encode(x[span], chunk_scales)
+            self._in_flight_traffic.sent_bytes += sent.nbytes
+
+            # Save memory by receiving straight into the output, if it has the right dtype and is not in use.
+            receives_in_place = sent.dtype == x.dtype and not node_sums
+            received = out[span] if receives_in_place else torch.empty_like(sent)
+
+            # Post the receive first: under gloo it tells the peer to send, so it must not queue behind our own data.
+            receive = dist.P2POp(dist.irecv, received, group.receive_from, self._world_group)
+            send = dist.P2POp(dist.isend, sent, group.send_to, self._world_group)
+            return PendingChunk(span, sent, received, chunk_scales, dist.batch_isend_irecv([receive, send]))
+
+        def finish(chunk: PendingChunk) -> None:
+            _wait(chunk.works)
+            peer_weight = group.theirs
+            codec.average(x[chunk.span], chunk.sent, chunk.received, chunk.scales, peer_weight, out=out[chunk.span])
+            on_averaged(chunk.span)
+
+        pending: deque[PendingChunk] = deque()
+        for index, span in enumerate(self._split_into_chunks(len(x))):
+            pending.append(post(index, span))
+            if len(pending) > CHUNKS_IN_FLIGHT:
+                finish(pending.popleft())
+        while pending:
+            finish(pending.popleft())
+
+    def _compare_bounds(self, group: Group, bounds: Tensor) -> list[Tensor]:
+        """Return the int8 codec's bounds: the maximum over the ranks that sum without quantizing, then each peer's."""
+        if group.kind in ("two_nodes", "all_reduce"):
+            ranks = group.shard_owners if group.kind == "two_nodes" else group.ranks
+            dist.all_reduce(bounds, dist.ReduceOp.MAX, group=self._process_groups[ranks])
+            self._in_flight_traffic.count_all_reduce(bounds.nbytes, len(ranks))
+
+        peers = [rank for rank in (group.send_to, group.receive_from) if rank is not None]
+        peer_bounds = {rank: torch.empty_like(bounds) for rank in peers}  # In a pair both are the same rank.
+        if peer_bounds:
+            receives = [dist.P2POp(dist.irecv, peer_bounds[rank], rank, self._world_group) for rank in peer_bounds]
+            sends = [dist.P2POp(dist.isend, bounds, rank, self._world_group) for rank in peer_bounds]
+            _wait(dist.batch_isend_irecv([*receives, *sends]))
+            self._in_flight_traffic.sent_bytes += len(sends) * bounds.nbytes
+        return [bounds, *peer_bounds.values()]
+
+    def _all_reduce(self, x: Tensor, weight: float, process_group: dist.ProcessGroup | None, *, out: Tensor) -> None:
+        n_ranks = dist.get_world_size(process_group)
+        torch.mul(x, weight / n_ranks, out=out)
+        dist.all_reduce(out, group=process_group)
+        self._in_flight_traffic.count_all_reduce(out.nbytes, n_ranks)
+
+    def _for_each_shard(self, collective: Callable[..., object], group: Group, shards: Tensor) -> list[dist.Work]:
+        """Start a reduce of each shard to its owner, or a broadcast from its owner.
+
+        reduce_scatter and all_gather would do the same, but take 4 and 8 times as long under gloo.
+        """
+        process_group = self._process_groups[group.shard_owners]
+        works = [
+            collective(shard, owner, group=process_group, async_op=True)
+            for owner, shard in zip(group.shard_owners, shards, strict=True)
+        ]
+        self._in_flight_traffic.sent_bytes += (len(shards) - 1) * shards[0].nbytes
+        return cast(list[dist.Work], works)
+
+    def _chunk_size(self, numel: int) -> int:
+        n_blocks = math.ceil(numel * MIN_CHUNK_FRACTION[self._backend] / BLOCK)
+        return max(MIN_CHUNK_NUMEL[self._backend], n_blocks * BLOCK)
+
+    def _split_into_chunks(self, numel: int) -> list[slice]:
+        size = self._chunk_size(numel)
+        return [slice(start, start + size) for start in range(0, numel, size)]
 
 
 def list_collectives(topology: Topology) -> list[tuple[int, ...]]:
-    """Return the ranks of each process group that all must open, in this order, also those that are not in it."""
-    groups = [plan_group(topology, round_, i) for round_ in range(topology.period) for i in range(topology.world_size)]
-    sides = {group.shard_owners for group in groups if len(group.shard_owners) > 1}
-    return sorted(sides | {group.ranks for group in groups if group.kind == "all_reduce"})
+    """Return the ranks of every process group that a topology needs. All ranks must create them in this order."""
+    rank_sets = set()
+    for round_ in range(topology.period):
+        for rank in range(topology.world_size):
+            group = plan_group(topology, round_, rank)
+            if len(group.shard_owners) > 1:
+                rank_sets.add(group.shard_owners)
+            if group.kind == "all_reduce":
+                rank_sets.add(group.ranks)
+    return sorted(rank_sets)
 
 
-def _wait(works: list[Any]) -> None:
-    for work in works:
-        work.wait()  # exactly once: a second wait of a gloo send or receive hangs
-
-
-plan_route = plan_group  # older programs find it here
+def _wait(works: list[dist.Work]) -> None:
+    with communicating():
+        for work in works:
+            work.wait()  # Exactly once: waiting twice for a gloo send or receive hangs.

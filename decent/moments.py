@@ -1,4 +1,4 @@
-"""First moments of an optimizer, which travel beside the parameters."""
+"""An optimizer's momentum (its first moments), of which a fragment is exchanged in every step."""
 
 from collections.abc import Callable
 
@@ -7,44 +7,47 @@ from torch import Tensor
 
 from decent.topology import choose_part, count_moment_parts
 
-PartOf = Callable[[Tensor], Tensor]  # returns a view of some elements of a tensor, 1-D
-AfterChange = Callable[[PartOf], object]  # gets the function that returns what has changed
+PartOf = Callable[[Tensor], Tensor]  # returns a 1-D view of a tensor's current fragment
+AfterChange = Callable[[PartOf], object]
 
 
 class Moments:
-    """Tensors of which a part travels in each step.
+    """Tracks which fragment of the momentum is being exchanged. See DecentDP.average_also for the arguments.
 
-    Like parameters they change in optimizer.step() only: a mean taken between two steps is there in time. `tensors`
-    returns equally large ones on all workers. exact: their mean over all workers, in bfloat16; else over the group, in
-    eight bits. `then` is called after a change, with a function that returns the part of a tensor that has changed.
+    Like the parameters, the momentum changes only in optimizer.step(), so averaging it between two steps is not stale.
     """
 
     def __init__(self, tensors: Callable[[], list[Tensor]], every: int, then: AfterChange, exact: bool) -> None:
-        self.exact, self._tensors, self._every, self._then = exact, tensors, every, then
-        self._part, self._n_parts = 0, 1
+        self.exact = exact
+        self._tensors = tensors
+        self._every = every
+        self._after_change = then
+        self._fragment_index = 0
+        self._n_fragments = 1
 
     def count_parts(self, n_parts: int, period: int) -> int:
-        """Return into how many parts the tensors are divided, if the parameters have n_parts."""
+        """Return the number of momentum fragments, given that of the parameters and the topology's period."""
         return self._every if self.exact else count_moment_parts(self._every, n_parts, period)
 
     def next_round(self, step: int, n_parts: int, period: int) -> int:
-        """Go on to the part that travels in a step. Return its round, which may be another one than the parameters'."""
-        self._n_parts = self.count_parts(n_parts, period)
-        self._part, round_ = choose_part(step, self._n_parts)
+        """Advance to the fragment of this step, and return the topology's round for it."""
+        self._n_fragments = self.count_parts(n_parts, period)
+        self._fragment_index, round_ = choose_part(step, self._n_fragments)
         return round_
 
     def read(self) -> Tensor:
-        """Return a copy of the parts, 1-D."""
-        parts = torch.cat([self._part_of(tensor) for tensor in self._tensors()])
-        return parts.bfloat16() if self.exact else parts
+        """Return a 1-D copy of the current fragment of all tensors."""
+        values = torch.cat([self._fragment_of(tensor) for tensor in self._tensors()])
+        return values.bfloat16() if self.exact else values
 
     def write_(self, mean: Tensor) -> None:
-        """Set the parts to the elements of `mean`, which may be longer."""
-        parts = [self._part_of(tensor) for tensor in self._tensors()]
-        sizes = [len(part) for part in parts]
-        for part, value in zip(parts, mean[: sum(sizes)].split(sizes), strict=True):
-            part.copy_(value)
-        self._then(self._part_of)
+        """Overwrite the current fragment with `mean`, which has the layout of read() and may be padded."""
+        fragments = [self._fragment_of(tensor) for tensor in self._tensors()]
+        sizes = [len(fragment) for fragment in fragments]
+        for fragment, values in zip(fragments, mean[: sum(sizes)].split(sizes), strict=True):
+            fragment.copy_(values)
 
-    def _part_of(self, tensor: Tensor) -> Tensor:
-        return tensor.view(-1).tensor_split(self._n_parts)[self._part]
+        self._after_change(self._fragment_of)
+
+    def _fragment_of(self, tensor: Tensor) -> Tensor:
+        return tensor.view(-1).tensor_split(self._n_fragments)[self._fragment_index]

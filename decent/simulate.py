@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from torch.nn.functional import pad
 
 from decent.codes import count_parts
-from decent.decent_dp import ALIGNMENT
+from decent.replica import ALIGNMENT
 from decent.rounding import Rounding
 from decent.topology import BLOCK, Topology, choose_part
 

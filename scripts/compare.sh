@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# Draws the loss over minutes of training on slow networks: decentralized, and by what else one would take there.
+# Plots the wall-clock comparisons of gossip, DiLoCo, PowerSGD and DDP on slow networks.
 #   bash scripts/compare.sh
-# Its runs are in docs/results; what is missing there is trained again, which needs root.
+# It uses the runs stored in docs/results. Missing runs are trained first, which needs root.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/environment.sh

@@ -1,9 +1,8 @@
 #!/usr/bin/env bash
-# Decentralized data parallel training under SLURM, on 4 nodes x 4 A100. From the root of the repository:
+# Gossip training under SLURM, on 4 nodes with 4 A100s each. Submit it from the root of the repository:
 #   mkdir -p log
 #   sbatch -A PROJECT scripts/d-16xA100.sh $(which torchrun) config/islands-gpt2-small.toml [KEY=VALUE ...]
-# The job has the #SBATCH options of 16xA100.sh under another name, and then runs it: backend and topology are in the
-# configuration.
+# This is 16xA100.sh under another job name, so see there for details. The configuration file selects the backend.
 #SBATCH --job-name=d-gpt2-small
 #SBATCH --nodes=4
 #SBATCH --ntasks-per-node=1

@@ -12,6 +12,7 @@ from torch import Tensor, nn
 from config import Config
 from data.loader import WindowDataset
 from decent import World
+from decent.run.device import mixed_precision
 from decent.run.rows import choose_rows
 from decent.runtime_model import Floats
 from model import GPT
@@ -48,7 +49,7 @@ class LocalTrainer:
         train = cfg.train
         self.world = world
         self.grad_norm_clip = train.grad_norm_clip
-        self.autocast, self.scaler = world.mixed_precision(train.amp)
+        self.autocast, self.scaler = mixed_precision(world, train.amp)
 
         gpt = GPT(cfg.model, train.context_length).to(world.device)
         self.optimizer = build_optimizer(gpt, train.optim, lr=1e-4, compile=train.compile)

@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# Installs what is missing and runs the whole test suite, two files at a time; arguments go to pytest.
+# Installs what is missing and runs the test suite in two processes. Arguments go to pytest.
 #   bash scripts/test.sh
 #   bash scripts/test.sh tests/test_model.py -k generate
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/environment.sh
 use_environment tests/requirements.txt
-export OMP_NUM_THREADS=1 # several workers share the cores
-unset PYTHONDONTWRITEBYTECODE # hundreds of processes would compile the same files again
-# A test that hangs outside of Python would never end: after ten minutes its process does, with a traceback.
+export OMP_NUM_THREADS=1 # Several workers share the cores.
+unset PYTHONDONTWRITEBYTECODE # Otherwise hundreds of processes would recompile the same files.
+
+# pytest's timeout cannot interrupt a test that hangs in native code. faulthandler ends it after ten minutes.
 exec python -m pytest -n 2 --dist loadfile --no-loadscope-reorder -m "not slow and not slurm and not gpu" \
     --max-worker-restart 0 -o faulthandler_timeout=600 -o faulthandler_exit_on_timeout=true "$@"

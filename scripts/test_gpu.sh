@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Tests training on the GPUs of this machine, one or more. Ends with exit code 2 if there is none. Arguments go to pytest.
+# Runs the tests that need at least one GPU, and exits with code 2 if there is none. Arguments go to pytest.
 #   bash scripts/test_gpu.sh
 #   bash scripts/test_gpu.sh -k "itself or simulation"
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/environment.sh
 use_environment tests/requirements.txt
-export OMP_NUM_THREADS=1 PYTORCH_NVML_BASED_CUDA_CHECK=1 # looks for GPUs without using them: workers fork after it
+export OMP_NUM_THREADS=1 PYTORCH_NVML_BASED_CUDA_CHECK=1 # Detect GPUs without initializing CUDA, so workers can fork.
 if ! python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; then
     echo "test_gpu.sh: torch finds no GPU on this machine" >&2
     exit 2

@@ -1,4 +1,4 @@
-"""init_from: training starts with the weights of another model."""
+"""init_from: training initial weights from another model."""
 
 import shutil
 
@@ -22,7 +22,7 @@ def test_all_workers_start_with_the_weights_of_transformers(launcher, tmp_path, 
     reference = GPT2LMHeadModel(GPT2Config(**sizes, eos_token_id=0, n_embd=256, n_layer=1, n_head=2))
     reference.save_pretrained(tmp_path / "hf")
     options = (f"train.backend={backend}", f"init_from={tmp_path}/hf", "model.n_embd=None", *STILL)
-    first = at_call(1, "run.start.load_first_weights_", "raise OSError", when=is_rank(rank_without_model))
+    first = at_call(1, "run.job.load_first_weights_", "raise OSError", when=is_rank(rank_without_model))
     count = "from tests.multirank.workers import bytes_received as n; print(n())"
     run = launcher.run(*options, first=first + at_call(1, "run.log.RunLog.timed", count), n=2, code=0)
     received = int((run.log_dir.parent / "rank1.out").read_text()) / (4 * reference.num_parameters())
@@ -39,7 +39,7 @@ def test_initial_model_can_stay_best_and_the_same_command_resumes(launcher, tmp_
     shutil.copytree(launcher.compare_with().dir, base := tmp_path_factory.mktemp("base") / "run")
     worse = [f"init_from={base}", "model.n_heads=None", "model.n_embd=None"]  # it has others than the defaults
     worse += ["train.lr_schedule.lr=1", "train.seed=7", "log.eval_steps=1", "train.micro_batch_size=2"]
-    hasty = "from decent.run import waits; waits.PATIENCE_S = waits.WORTH_SAYING_S = 0"
+    hasty = "from decent.run import waits; waits.PATIENCE_S = waits.MIN_ESTIMATE_S = 0"
     first = run_in(tmp_path, launcher, *worse, "train.n_steps=5", first=hasty, code=0)
     assert [metrics["step"] for metrics in first.metrics] == [0, 5]
     messages = [line.split("] ")[1][:28] for line in first.log]
@@ -51,7 +51,7 @@ def test_initial_model_can_stay_best_and_the_same_command_resumes(launcher, tmp_
     best = torch.load(again.dir / "best_model-step-0.pth", weights_only=True)
     assert best["val_loss"] < again.metrics[-1]["val_loss"]
     other = run_in(tmp_path, launcher, "train.n_steps=7", "init_from=/absent", "train.seed=7", code=2)
-    assert "has checkpoints of its own, from which it resumes, and not from init_from = /absent" in other.errors[0]
+    assert "would resume from its own checkpoints, and ignore init_from = /absent" in other.errors[0]
 
 
 def test_last_model_has_the_same_loss_in_every_evaluation(launcher):

@@ -66,16 +66,16 @@ def test_one_command_trains_in_an_empty_folder(installed, tmp_path):
     small = "train.n_steps=3 train.lr_schedule.warmup_steps=1 model.n_layers=1 model.n_embd=8".split()
     said = run(installed / "decent", "quickstart", "--short", *small, cwd=folder)
     assert len(EVALUATION.findall(said)) == 1
-    assert "The trained model writes:\nMy fellow Americans," in said
+    assert "Sample:\nMy fellow Americans," in said
     assert {path.name for path in folder.iterdir()} == {"data", "log"}
     assert not list(installed.parent.rglob("*.bin"))
-    proposed = re.findall("^    (.+)", said.partition("How to go on:\n")[2], re.MULTILINE)
+    proposed = re.findall("^    (.+)", said.partition("Next steps:\n")[2], re.MULTILINE)
     assert len(proposed) == 3
     assert len(EVALUATION.findall(run("bash", "-ec", "\n".join(proposed), cwd=folder))) == 1
 
 
 def test_command_names_what_there_is(installed, tmp_path):
-    assert "sotu, topology, train" in run(installed / "decent", "--help", cwd=tmp_path)
+    assert "\n  prepare  " in run(installed / "decent", "--help", cwd=tmp_path)
     done = subprocess.run([installed / "decent", "trian"], capture_output=True, text=True)
     assert (done.returncode, done.stderr.count("\n")) == (2, 1)
     assert "decent: trian is not one of" in done.stderr
@@ -102,7 +102,7 @@ def test_scripts_change_no_package_of_a_users_environment(tmp_path):
     subprocess.run([tmp_path / ".venv/bin/python", "-m", "pip", "install", "-q", "demo==1"], env=env, check=True)
     use = f". {ROOT}/scripts/environment.sh; use_environment requirements.txt; echo $VIRTUAL_ENV"
     said = subprocess.check_output(["bash", "-euc", use], cwd=tmp_path, env=env, text=True)
-    assert "Its packages do not go with demo==2: .venv-gpt2 is used\n" in said
+    assert "The installed packages conflict with demo==2, so .venv-gpt2 is used instead\n" in said
     assert said.endswith(".venv-gpt2\n")
     installed = [path.name for path in sorted(tmp_path.glob(".venv*/lib/*/site-packages/demo-*"))]
     assert installed == ["demo-1.dist-info", "demo-2.dist-info"]

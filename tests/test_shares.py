@@ -43,28 +43,41 @@ def test_rows_follow_the_shares_whatever_the_batch(shares, factor):
 def test_slow_worker_takes_less_also_after_a_resume(launcher, tmp_path, options):
     arguments = (*options.split(), "train.shares=auto", "log.checkpoint_interval=5", "log.keep_checkpoints=9")
     whole = launcher.run(*arguments, n=2, nodes=2, first=SLOW, code=0)
-    (shares,) = re.findall(r"each worker: (\d+), (\d+)", "".join(whole.log))
+    (shares,) = re.findall(r"all ranks: (\d+), (\d+)", "".join(whole.log))
     assert 5 <= int(shares[0]) <= 7
     metrics = timeless(whole)
     resumed = run_in(rewind(whole, tmp_path, to_step=5), launcher, *arguments, n=2)  # without sleep, on a single node
     assert timeless(resumed) == metrics
-    assert re.findall(r"each worker: (\d+), (\d+)", "".join(resumed.log)) == [shares] * 2
+    assert re.findall(r"all ranks: (\d+), (\d+)", "".join(resumed.log)) == [shares] * 2
 
 
 def test_first_start_tells_of_a_slow_worker_in_another_node(launcher, tmp_path):
     runs = [run_in(tmp_path, launcher, f"train.n_steps={n}", n=2, nodes=2, first=SLOW, code=0) for n in (3, 4)]
-    hint = r'rank 1 takes [2-4]\.\d times as long .* with train.shares = "auto" a step would'
+    hint = r"Rank 1 takes [2-4]\.\d times as long .* with train.shares=auto, a step would"
     assert [len(re.findall(hint, run.errors[0])) for run in runs] == [1, 0]
 
 
 @pytest.mark.parametrize(
     ("shares", "message"),
     [
-        ("[3,1]", "each worker: 3, 3, 1, 1"),
-        ("[1,2,3,2]", "each worker: 1, 2, 3, 2"),
-        ("[3,1,1]", "[3, 1, 1] has 3 numbers: this run needs 4 numbers, one for each worker, or 2, one for each node"),
+        ("[3,1]", "all ranks: 3, 3, 1, 1"),
+        ("[1,2,3,2]", "all ranks: 1, 2, 3, 2"),
+        ("[3,1,1]", "[3,1,1] has 3 numbers, but this run needs 4 (one per worker), or 2 (one per node)"),
     ],
 )
 def test_shares_are_numbers_by_node_or_worker(launcher, shares, message):
     run = launcher.run(f"train.shares={shares}", "train.n_steps=3", n=4, nodes=2)
     assert message in run.errors[0]
+
+
+def test_shares_are_measured_again_on_other_hardware(launcher, tmp_path):
+    options = ("train.shares=auto", "log.checkpoint_interval=5")
+    run_in(tmp_path, launcher, *options, "train.n_steps=5", n=2, nodes=2, first=SLOW, code=0)
+
+    other_cpu = "import torch\ntorch.cpu.get_capabilities = lambda: {'cpu_name': 'another'}"
+    now_rank_0_is_slow = SLOW.replace("== '1'", "== '0'") + other_cpu
+    resumed = run_in(tmp_path, launcher, *options, n=2, nodes=2, first=now_rank_0_is_slow, code=0)
+
+    before, after = (int(share) for share in re.findall(r"all ranks: (\d+), ", "".join(resumed.log)))
+    assert before > 4 > after
+    assert any("Resumed from" in line for line in resumed.log)

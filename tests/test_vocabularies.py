@@ -163,8 +163,8 @@ def test_text_round_trips_with_every_tokenizer(kind, tmp_path, capsys, monkeypat
         ("version https://git-lfs.github.com/spec/v1", 300, "cannot load the tokenizer: a Git LFS pointer"),
         ("{", 300, "cannot load the tokenizer: "),
         (byte_pairs().to_str(), 299, "tokenizer: it has 300 tokens, but the model has only 299 embeddings"),
-        ("", 300, "a model of 300 tokens, but GPT-2 has 50257 (or 4096); copy the tokenizer.json"),
-        ("", 52000, "a model of 52000 tokens, but GPT-2 has 50257 (or 4096); copy the tokenizer.json"),
+        ("", 300, "vocabulary of 300 tokens (it has 50257, or 4096 when truncated); copy the tokenizer.json"),
+        ("", 52000, "vocabulary of 52000 tokens (it has 50257, or 4096 when truncated); copy the tokenizer.json"),
     ],
 )
 def test_tokens_that_do_not_fit_are_named(tmp_path, refusal, content, vocab_size, message):

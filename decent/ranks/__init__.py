@@ -1,1 +1,1 @@
-"""Ranks that meet, decide together, lose each other, and stop."""
+"""The processes of a run: rendezvous, process groups, small collectives, failure detection and signal handling."""

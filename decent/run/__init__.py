@@ -1,8 +1,9 @@
-"""Running a job: how its workers meet, its directory, log, checkpoints and signals. Start with start.py."""
+"""One training job: startup, the run directory, logging and checkpoints. Start reading with start.py."""
 
 from typing import TYPE_CHECKING, Any
 
+# The installed package has no top-level config.py. The type is only for annotations, and train.py passes the values.
 if TYPE_CHECKING:
     from config import Config as Config
-else:  # an installed decent.run sees no config.py: train.py brings the configuration
+else:
     Config = Any

@@ -1,17 +1,24 @@
-"""GPUs that are known by name, with their peak, memory and links from NVIDIA's data sheets; what fits into one."""
+"""Known GPUs, with peak throughput, memory and links from NVIDIA's data sheets, and how many sequences fit into one."""
 
 import re
 from typing import NamedTuple
 
-COPIES = 4  # of the parameters, which the first update adds: an optimizer's moments, and what an exchange brings
-SPARE = 0.1  # share of the free memory that stays free, since an allocator leaves gaps
+from decent.run import Config
+
+HEADROOM = 0.1  # the fraction of free memory that is left for fragmentation
+MAX_LOGITS = 2**31 - 1  # Kernels switch to slower 64-bit indexing above this.
+
+# What a gossip exchange allocates in a step, in copies of its fragment: the averages, and the encoded chunks in flight.
+# int8 has allocated its averages from the start.
+EXCHANGE_COPIES = {"float32": 1.0, "bfloat16": 2.3, "int8": 0.7, "int4": 0.35}
+MOMENTUM_COPIES = 0.5
 
 
 class GPU(NamedTuple):
-    pattern: str  # of the whole name that the driver gives it, without NVIDIA
-    flops: float  # peak of dense bfloat16, in 1/s
+    pattern: str  # matches the whole name that the driver reports, without "NVIDIA "
+    flops: float  # peak for dense bfloat16, per second
     memory_bytes: float
-    local_bandwidth: float | None = None  # to the other GPUs of a node, in bytes per second; None means unknown
+    local_bandwidth: float | None = None  # to the other GPUs of a node, in bytes per second; None if unknown
 
 
 GPUS = {
@@ -28,11 +35,32 @@ GPUS = {
 
 
 def peak_flops(name: str) -> float | None:
-    """Return the peak in bfloat16, in 1/s, of a GPU with this whole name; None means that it is not known."""
-    name = name.removeprefix("NVIDIA ")
-    return next((gpu.flops for gpu in GPUS.values() if re.fullmatch(gpu.pattern, name)), None)
+    """Return the peak bfloat16 FLOP/s of the GPU with this name, or None if it is unknown."""
+    for gpu in GPUS.values():
+        if re.fullmatch(gpu.pattern, name.removeprefix("NVIDIA ")):
+            return gpu.flops
+    return None
 
 
 def rows_that_fit(free_bytes: float, row_bytes: float, logits: int) -> int:
-    """Return how many sequences a GPU should take at a time, if each needs row_bytes and has this many logits."""
-    return min(int((1 - SPARE) * free_bytes / row_bytes), (2**31 - 1) // logits)  # kernels are slower from 2^31 on
+    """Return the largest micro-batch size for a GPU, if each sequence takes row_bytes and has this many logits."""
+    limit_by_memory = int((1 - HEADROOM) * free_bytes / row_bytes)
+    return min(limit_by_memory, MAX_LOGITS // logits)
+
+
+def optimizer_state_bytes(cfg: Config, parameter_bytes: int) -> int:
+    """Return the size of the optimizer's state."""
+    per_hidden_weight, per_other_weight = cfg.train.optim.facts.n_states
+    embedding_bytes = min(parameter_bytes, 4 * cfg.model.n_embd * (cfg.model.vocab_size + cfg.train.context_length))
+    return per_hidden_weight * (parameter_bytes - embedding_bytes) + per_other_weight * embedding_bytes
+
+
+def exchange_bytes(cfg: Config, parameter_bytes: int) -> int:
+    """Return the memory that the backend allocates for communication that overlaps with forward and backward."""
+    train = cfg.train
+    if not train.backend_facts.gossips:
+        return 0
+
+    copies = EXCHANGE_COPIES[train.comm_dtype] + (MOMENTUM_COPIES if train.averages_moments else 0)
+    n_fragments = 1 if train.gossip_every == "auto" else train.gossip_every
+    return int(copies * parameter_bytes / n_fragments)

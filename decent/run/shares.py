@@ -1,6 +1,6 @@
-"""Sequences of a step that each worker takes: equally many, as many as it is told to, or so many that all end together.
+"""Load balancing: splitting the global batch equally, in given proportions, or by each rank's measured throughput.
 
-Speed is measured by passes without other workers, before the first step: shares may change only while all are equal.
+Throughput is measured before the first step, because the split may change only while all ranks hold the same model.
 """
 
 import heapq
@@ -8,101 +8,149 @@ import time
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from itertools import accumulate
-from typing import TYPE_CHECKING, Any
 
 from loguru import logger
+from torch.optim import Optimizer
 
+from decent.backend import Backend
 from decent.ranks.world import World
 from decent.run import Config
+from decent.run.batch_plan import BatchPlan
+from decent.run.device import device_name
+from decent.run.interfaces import Autocast, Dataset
+from decent.run.job import Run
+from decent.run.records import Measurements
 from decent.run.rows import choose_rows, run_pass
 
-if TYPE_CHECKING:
-    from decent.run.start import Run
-
-PASSES = 3  # whose fastest counts, after one that compiles
-WORTH = 1.1  # times as fast: what the log tells of
+TIMED_PASSES = 3  # They follow one warmup pass, and the fastest counts.
+MIN_SPEEDUP_TO_SUGGEST = 1.1
 
 
 def configured_shares(cfg: Config, world: World) -> tuple[int, ...]:
-    """Return the sequences of each worker as train.shares has them: () if they are equal. A collective."""
-    shares, size, n = cfg.train.shares, cfg.train.global_batch_size, world.world_size
+    """Return every rank's local batch size according to train.shares, or () if they are equal. A collective."""
+    shares = cfg.train.shares
+    batch_size = cfg.train.global_batch_size
+    n_ranks = world.world_size
+
     if shares == "equal":
         return ()
-    if size < n:
-        raise ValueError(f"train.global_batch_size = {size} is less than a sequence for each of {n} workers")
+    if batch_size < n_ranks:
+        raise ValueError(f"train.global_batch_size = {batch_size} must be at least the number of workers, {n_ranks}")
     if shares == "auto":
-        return (1,) * n  # until they are measured
-    nodes = [*accumulate(rank == 0 for rank in world.all_gather(world.local_rank))]  # the number of each worker's
-    if len(shares) == n:
-        return divide(size, [1 / share for share in shares])
-    if len(shares) == nodes[-1]:
-        return divide(size, [nodes.count(node) / shares[node - 1] for node in nodes])
-    by_node = f", or {nodes[-1]}, one for each node" if 1 < nodes[-1] < n else ""
-    numbers = f"{n} numbers, one for each worker{by_node}"
-    given = ", ".join(f"{share:g}" for share in shares)
-    raise ValueError(f"train.shares = [{given}] has {len(shares)} numbers: this run needs {numbers}")
+        return (1,) * n_ranks  # until they are measured
+
+    starts_node = [local_rank == 0 for local_rank in world.all_gather(world.local_rank)]
+    node_of_rank = [n_started - 1 for n_started in accumulate(starts_node)]
+    n_nodes = sum(starts_node)
+
+    # divide() takes the time per sequence, which is the inverse of a share.
+    if len(shares) == n_ranks:
+        return divide(batch_size, [1 / share for share in shares])
+    if len(shares) == n_nodes:
+        return divide(batch_size, [node_of_rank.count(node) / shares[node] for node in node_of_rank])
+
+    given = ",".join(f"{share:g}" for share in shares)
+    alternative = f", or {n_nodes} (one per node)" if 1 < n_nodes < n_ranks else ""
+    raise ValueError(
+        f"train.shares = [{given}] has {len(shares)} numbers, "
+        f"but this run needs {n_ranks} (one per worker){alternative}"
+    )
 
 
 def divide(n: int, seconds: Sequence[float]) -> tuple[int, ...]:
-    """Return how many of n sequences each worker takes, at least one, if one takes it so many seconds.
+    """Split n sequences among ranks that take these times per sequence, so that the last one finishes earliest.
 
-    The last worker ends as early as it can: each sequence goes to the one that would be the first to end it.
+    Every rank gets at least one. Each further sequence goes to the rank that would be the first to finish it.
     """
     shares = [1] * len(seconds)
-    ends = [(2 * s, rank) for rank, s in enumerate(seconds)]  # of another sequence
-    heapq.heapify(ends)
+    next_finish_times = [(2 * sequence_s, rank) for rank, sequence_s in enumerate(seconds)]
+    heapq.heapify(next_finish_times)
+
     for _ in range(n - len(shares)):
-        end_s, rank = ends[0]
+        finish_s, rank = next_finish_times[0]
         shares[rank] += 1
-        heapq.heapreplace(ends, (end_s + seconds[rank], rank))
+        heapq.heapreplace(next_finish_times, (finish_s + seconds[rank], rank))
     return tuple(shares)
 
 
-def share_out(run: "Run", model: Any, dataset: Any, autocast: Any, kept: dict[str, Any]) -> "Run":
-    """Return the run with the sequences that each worker takes in a step, and how many of them at a time.
+def share_out(
+    run: Run,
+    model: Backend,
+    dataset: Dataset,
+    autocast: Autocast,
+    kept: Measurements,
+    optimizer: Optimizer | None = None,
+) -> Run:
+    """Return the run with every rank's local batch size, and this rank's batch plan. A collective.
 
-    A collective, after a checkpoint is loaded, of which `kept` are the numbers that a run goes on with.
+    Call it after loading a checkpoint. `kept` holds that checkpoint's measurements, and receives new ones.
     """
-    cfg, world = run.cfg, run.world
+    cfg = run.cfg
 
-    def with_shares(shares: tuple[int, ...]) -> "Run":
-        new = replace(world, shares=shares)
-        mean_rows = new.mean_rows(cfg.train.global_batch_size, model.island_size)
-        return replace(run, world=new, rows=choose_rows(cfg, new, model, dataset, autocast, kept), mean_rows=mean_rows)
+    def plan_for(shares: tuple[int, ...]) -> Run:
+        world = replace(run.world, shares=shares)
+        micro_batch_size = choose_rows(cfg, world, model, dataset, autocast, kept, optimizer)
+        mean_local_batch_size = world.mean_rows(cfg.train.global_batch_size, model.island_size)
+        return replace(run, world=world, batch_plan=BatchPlan(micro_batch_size, mean_local_batch_size))
 
-    run = with_shares(kept.get("shares", world.shares))
-    may_hint = cfg.train.shares == "equal" and model.step == 0 and world.world_size > 1
-    may_hint &= world.has_other_nodes or world.device.type == "cuda"  # the cores of one machine are alike
-    if "shares" in kept or not (cfg.train.shares == "auto" or may_hint):
-        return run
-    seconds = world.all_gather(_time_sequence(lambda: run_pass(run.rows, model, dataset, autocast, world), run))
+    planned = plan_for(kept.get("shares", run.world.shares))
+    if "shares" in kept or not _should_measure(cfg, run.world, is_first_start=model.step == 0):
+        return planned
+
+    micro_batch_size = planned.batch_plan.micro_batch_size
+    pass_s = _time_pass(lambda: run_pass(micro_batch_size, model, dataset, autocast, run.world), run.world)
     model.zero_grad()
-    equal = divide(size := cfg.train.global_batch_size, [1.0] * world.world_size)
-    shares = divide(size, seconds)
-    now_ms, then_ms = (1e3 * max(n * s for n, s in zip(split, seconds, strict=True)) for split in (equal, shares))
+    sequence_times_s = run.world.all_gather(pass_s / micro_batch_size)
+
+    shares = divide(cfg.train.global_batch_size, sequence_times_s)
+    _log_balance(shares, sequence_times_s, is_applied=cfg.train.shares == "auto")
+    if cfg.train.shares != "auto":
+        return planned
+
+    kept["shares"] = shares
+    kept["shares_device"] = device_name(run.world.device)
+    with run.world.raise_on_all_ranks():  # int8 does not support unequal weights on every topology.
+        model.weigh(shares)
+    return plan_for(shares)
+
+
+def _should_measure(cfg: Config, world: World, *, is_first_start: bool) -> bool:
+    """Return whether to measure throughput, either to balance the batch or to suggest doing so."""
     if cfg.train.shares == "auto":
-        kept["shares"] = shares
-        if shares[world.rank] > equal[world.rank]:
-            kept.pop("rows", None)  # more of them may fit at a time
-        with world.raise_on_all_ranks():  # eight bits do not go with every topology
-            model.weigh(shares)
-        run = with_shares(shares)
-        computes = f'train.shares = "auto": all workers compute for {then_ms:,.0f} ms in a step'
-        logger.info(f"{computes}; with equal shares the slowest would take {now_ms:,.0f} ms")
-    elif now_ms > WORTH * then_ms:
-        slowest = f"rank {seconds.index(max(seconds))} takes {max(seconds) / min(seconds):.1f} times as long"
-        advice = f'with train.shares = "auto" a step would take {then_ms:,.0f} ms, not {now_ms:,.0f}'
-        logger.info(f"{slowest} for a sequence as the fastest: {advice}")
-    return run
+        return True
+
+    speeds_may_differ = world.world_size > 1 and (world.has_other_nodes or world.device.type == "cuda")
+    return cfg.train.shares == "equal" and is_first_start and speeds_may_differ
 
 
-def _time_sequence(compute: Callable[[], object], run: "Run") -> float:
-    """Return the seconds that a sequence takes on this worker, while all others compute too."""
+def _time_pass(compute: Callable[[], object], world: World) -> float:
+    """Return the seconds that a pass takes on this rank while all others compute too. A collective."""
     times_s = []
-    for _ in range(1 + PASSES):
-        run.world.all_gather(None)
+    for _ in range(1 + TIMED_PASSES):
+        world.barrier()
         start_s = time.perf_counter()
         compute()
-        run.world.synchronize()
+        world.synchronize()
         times_s.append(time.perf_counter() - start_s)
-    return min(times_s[1:]) / run.rows
+    return min(times_s[1:])
+
+
+def _log_balance(shares: tuple[int, ...], sequence_times_s: list[float], *, is_applied: bool) -> None:
+    def step_ms(split: tuple[int, ...]) -> float:
+        return 1e3 * max(n * sequence_s for n, sequence_s in zip(split, sequence_times_s, strict=True))
+
+    balanced_ms = step_ms(shares)
+    equal_ms = step_ms(divide(sum(shares), [1.0] * len(shares)))
+
+    if is_applied:
+        logger.info(
+            f'train.shares = "auto": forward and backward take {balanced_ms:,.0f} ms per step, '
+            f"instead of {equal_ms:,.0f} ms with equal batch sizes"
+        )
+    elif equal_ms > MIN_SPEEDUP_TO_SUGGEST * balanced_ms:
+        slowest_s = max(sequence_times_s)
+        logger.info(
+            f"Rank {sequence_times_s.index(slowest_s)} takes {slowest_s / min(sequence_times_s):.1f} times as long per "
+            f"sequence as the fastest rank: with train.shares=auto, a step would take {balanced_ms:,.0f} ms "
+            f"instead of {equal_ms:,.0f} ms"
+        )

@@ -1,49 +1,109 @@
-"""First lines of a run's log: what is trained, how, and with which batches."""
+"""The summary at the top of a run's log: what is trained, on what, and how."""
 
-from typing import TYPE_CHECKING, Any
+import math
 
 import torch
 from loguru import logger
 
+from decent.ranks.world import World
 from decent.run import Config
+from decent.run.batch_plan import BatchPlan
+from decent.run.interfaces import LanguageModel
 from decent.runtime_model import plan_rounds
 from decent.topology import count_moment_parts
 
-if TYPE_CHECKING:
-    from decent.run.start import Run
 
-
-def log_setup(run: "Run", gpt: Any) -> None:
-    """Log what is trained, how, and with which batches."""
-    world, cfg, train, n_local = run.world, run.cfg, run.cfg.train, run.workers_per_node
-    how = train.backend + (f" over {train.topology}" if train.backend == "decentdp" else "")
-    how += f", islands of {train.island_size}" if train.island_size != 1 else ""
-    n_decayed = sum(p.numel() for p in gpt.parameters() if p.ndim >= 2)
-    tokens = train.global_batch_size * train.context_length
-    if n_restarts := world.requeue_count + world.restart_count:
+def log_method_and_model(world: World, cfg: Config, workers_per_node: int, gpt: LanguageModel) -> None:
+    train = cfg.train
+    n_restarts = world.requeue_count + world.restart_count
+    if n_restarts:
         logger.info(f"Restart number {n_restarts} of this run")
-    workers = f"{world.world_size} workers" + (f", {n_local} on each node" if n_local > 1 else "")
-    logger.info(f"{how}, {train.optim.name}; {workers}, {world.device.type}, torch {torch.__version__}")
-    n, n_all = gpt.num_params(), gpt.num_params(non_embedding=False)
-    logger.info(f"Parameters: {n:,} without positions, {n_all:,} with them; {n_decayed:,} with weight decay")
-    each = ", ".join(map(str, world.shares)) or f"{train.global_batch_size / world.world_size:.4g}"
-    size = f"{train.global_batch_size} sequences x {train.context_length} tokens = {tokens:,} tokens per step"
-    logger.info(f"Global batch: {size}; each worker: {each}, of which {run.rows} at a time")
-    if train.backend == "decentdp":
-        warn_of_shared_cards(world.world_size, n_local, cfg)
-    elif train.topology or train.average_moments_every != type(train)().average_moments_every:
-        logger.info(f"train.topology and train.average_moments_every are without effect on {train.backend}")
+
+    logger.info(f"Backend: {_describe_backend(cfg)}; {_describe_workers(world, workers_per_node)}")
     if train.averages_moments and world.world_size > 1:
-        period = len(plan_rounds(world.world_size, n_local, train.workers_per_island(n_local), train.topology))
-        n_parts = count_moment_parts(train.average_moments_every, 1, period)
-        logger.info(f"Workers average up to 1/{n_parts} of the momentum in a step; the topology's period is {period}")
+        island_size = train.workers_per_island(workers_per_node)
+        period = len(plan_rounds(world.world_size, workers_per_node, island_size, train.topology))
+        n_fragments = count_moment_parts(train.average_moments_every, 1, period)
+        logger.info(f"Momentum averaging: up to 1/{n_fragments} of the momentum per step (topology period {period})")
+
+    if train.backend_facts.gossips:
+        warn_of_shared_cards(world.world_size, workers_per_node, cfg)
+    elif train.topology or train.average_moments_every != type(train)().average_moments_every:
+        logger.info(f"train.topology and train.average_moments_every have no effect on backend {train.backend}")
+
+    n_decayed = sum(p.numel() for p in gpt.parameters() if p.ndim >= 2)
+    logger.info(
+        f"Parameters: {gpt.num_params(non_embedding=False):,} "
+        f"({gpt.num_params():,} excluding position embeddings, {n_decayed:,} with weight decay)"
+    )
+
+
+def log_batches(world: World, cfg: Config, plan: BatchPlan) -> None:
+    train = cfg.train
+    tokens_per_step = train.global_batch_size * train.context_length
+    logger.info(
+        f"Global batch: {train.global_batch_size} sequences x {train.context_length} tokens = {tokens_per_step:,} "
+        f"tokens per step; {train.n_steps:,} steps, {train.n_steps * tokens_per_step:,} tokens in total"
+    )
+
+    local_slice = world.rows(train.global_batch_size)
+    local_batch_size = local_slice.stop - local_slice.start
+    all_sizes = f" (all ranks: {', '.join(map(str, world.shares))})" if world.shares else ""
+    logger.info(
+        f"Per rank: batch size {local_batch_size}{all_sizes}, micro-batch size {plan.micro_batch_size}, "
+        f"gradient accumulation steps {math.ceil(local_batch_size / plan.micro_batch_size)}"
+    )
+
+
+def log_launcher_advice(world: World) -> None:
+    """Point out where the way in which torchrun was started is a risk."""
+    if world.store_stays and world.max_restarts:  # All agents would wait for a minute, and then exit.
+        logger.info("A node that joins would end this run: to allow it, set TORCH_DISABLE_SHARE_RDZV_TCP_STORE=1")
+    elif world.store_stays and not world.has_other_nodes:
+        logger.info(
+            "torchrun listens on all network interfaces, without authentication: "
+            "on one machine, use `python -m decent launch` in its place (docs/security.md)"
+        )
 
 
 def warn_of_shared_cards(n: int, n_local: int, cfg: Config) -> None:
-    """Warn if several workers of a node send their parameters through its network card at the same time."""
+    """Warn if islands would at least halve the traffic through a node's NIC. n_local of the n ranks share one."""
     topology = cfg.train.topology
-    plans = (plan_rounds(n, n_local, size, topology) for size in (cfg.train.workers_per_island(n_local), n_local))
-    now, then = (max(round_.sent.mean() for round_ in rounds) for rounds in plans)
-    if now >= 2 * then > 0:
-        sends = f"{topology} sends the parameters {now:g} x through each network card in one exchange"
-        logger.warning(f'{sends}; with train.island_size = "node" {then:g} x')
+
+    def peak_copies(island_size: int) -> float:
+        return max(round_.sent.mean() for round_ in plan_rounds(n, n_local, island_size, topology))
+
+    copies = peak_copies(cfg.train.workers_per_island(n_local))
+    copies_with_islands = peak_copies(n_local)
+    if copies >= 2 * copies_with_islands > 0:
+        logger.warning(
+            f"Topology {topology} sends {copies:g} copies of the parameters through each node's NIC per exchange; "
+            f"train.island_size=node would send {copies_with_islands:g}"
+        )
+
+
+def _describe_backend(cfg: Config) -> str:
+    train = cfg.train
+    if train.backend_facts.gossips:
+        details = ["gossip", f"topology {train.topology}"]
+    elif train.backend_facts.replicas_are_equal:
+        details = ["gradient all-reduce"]
+    else:
+        details = []
+
+    details.append(train.comm_dtype)
+    details += [f"{key} {getattr(train, key)}" for key in train.backend_facts.keys]
+    return f"{train.backend} ({', '.join(details)})"
+
+
+def _describe_workers(world: World, workers_per_node: int) -> str:
+    workers = "1 worker" if world.world_size == 1 else f"{world.world_size} workers"
+    if not world.has_other_nodes:
+        nodes = "on 1 node"
+    elif workers_per_node > 1:
+        nodes = f"on {world.world_size // workers_per_node} nodes"
+    else:
+        nodes = "on several nodes"  # Nodes of unequal size also have workers_per_node = 1.
+
+    device = torch.cuda.get_device_name(world.device) if world.device.type == "cuda" else "CPU"
+    return f"{workers} {nodes}, {device}, torch {torch.__version__}"

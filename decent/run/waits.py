@@ -1,4 +1,4 @@
-"""Words for those who wait: after a few seconds without one, a program says what takes so long."""
+"""Feedback during long operations: a message after a few silent seconds, and progress bars."""
 
 import os
 import sys
@@ -11,14 +11,18 @@ from loguru import logger
 from tqdm import tqdm
 
 T = TypeVar("T")
-PATIENCE_S = 5
-WORTH_SAYING_S = 20  # what is over sooner needs no line
+
+PATIENCE_S = 5  # the silence after which an operation is announced
+MIN_ESTIMATE_S = 20  # A shorter remaining time is not worth a line.
+
 _pending = Timer(0, logger.info)
-tqdm.set_lock(RLock())  # its own is a semaphore, whose loss Python reports where a process ends at once
+
+# tqdm's own lock is a multiprocessing semaphore, which Python reports as leaked after os._exit.
+tqdm.set_lock(RLock())
 
 
 def announce(what: str | None) -> None:
-    """Log what begins now, but only in a few seconds, and not if something else begins until then. None is an end."""
+    """Log what begins now, but only if nothing else is announced within a few seconds. None just cancels."""
     global _pending
     _pending.cancel()
     if what:
@@ -28,31 +32,33 @@ def announce(what: str | None) -> None:
 
 
 def progress_bar(*, is_shown: bool = True, **options: Any) -> "tqdm[Any]":
-    """Return a bar that only a terminal shows, unless the user's TQDM_DISABLE forbids it."""
-    # A terminal without a size, as of some scripts, does not show it either.
-    if not (is_shown and sys.stderr and sys.stderr.isatty() and os.get_terminal_size(sys.stderr.fileno()).columns):
+    """Return a bar that appears only on a terminal, and only if TQDM_DISABLE allows it."""
+    # The pseudo-terminals of some scripts have no size, and cannot show a bar.
+    has_terminal = bool(sys.stderr) and sys.stderr.isatty() and os.get_terminal_size(sys.stderr.fileno()).columns > 0
+    if not (is_shown and has_terminal):
         options["disable"] = True
     return tqdm(dynamic_ncols=True, **options)
 
 
 def show_progress(batches: Iterable[T], what: str, *, total: int, is_shown: bool = True) -> Iterator[T]:
-    """Yield the batches. If they take long, a line says for how long, and a terminal has a bar.
+    """Yield the batches. If they take long, log an estimate of the remaining time, and show a bar on a terminal."""
+    start_s = first_done_s = time.monotonic()
+    has_estimated = False
 
-    The first one may take longer than others, as with a compiler: `announce` can tell why.
-    """
-    start_s = second_s = time.monotonic()
-    has_spoken = False
     with progress_bar(is_shown=is_shown, total=total, desc=what, unit="batch", delay=PATIENCE_S, leave=False) as bar:
         for n_done, batch in enumerate(batches):
             now_s = time.monotonic()
+
+            # The first batch may include compilation, so the estimate leaves it out.
             if n_done == 1:
-                second_s = now_s
+                first_done_s = now_s
                 announce(None)
-            elif n_done > 1 and now_s > start_s + PATIENCE_S and not has_spoken:
-                has_spoken = True
-                left_s = (now_s - second_s) / (n_done - 1) * (total - n_done)
-                if left_s > WORTH_SAYING_S:
-                    logger.info(f"{what} takes about {max(1, round(left_s / 60))} min")
+            elif n_done > 1 and now_s > start_s + PATIENCE_S and not has_estimated:
+                has_estimated = True
+                remaining_s = (now_s - first_done_s) / (n_done - 1) * (total - n_done)
+                if remaining_s > MIN_ESTIMATE_S:
+                    logger.info(f"{what} takes about {max(1, round(remaining_s / 60))} min")
+
             yield batch
             bar.update()
     announce(None)

@@ -29,7 +29,8 @@ class Now:
     def run(self, function):
         function()
 
-    def wait(self): ...
+    def wait(self):
+        return 0.0
 
 
 @pytest.mark.parametrize(("name", "nodes", "local"), [("exp", 6, 1), ("alternating-exp-ring", 2, 4)])
@@ -38,6 +39,7 @@ def test_exchange_of_the_largest_gpt2_fits_into_the_queue_of_a_gpu(monkeypatch, 
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=nodes * local)
     monkeypatch.setattr(dist, "get_backend", lambda: "nccl")
     monkeypatch.setattr(background, "Thread", Now)
+    monkeypatch.setattr(exchange, "new_group", lambda device, timeout_s, ranks=None: dist.new_group(ranks))
     try:
         with FakeTensorMode(), Count() as count:
             x = torch.empty(1_558_000_000 // (nodes * local * exchange.BLOCK) * nodes * local * exchange.BLOCK)

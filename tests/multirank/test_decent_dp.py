@@ -217,10 +217,10 @@ def replace_parameters(model):
 
 
 MISUSE = [
-    ("exchange() was called twice without mix() between", lambda model: [model.exchange(), model.exchange()]),
-    ("mix() was called twice without exchange() between", lambda model: [model.mix(), model.mix()]),
+    ("exchange() was called twice without mix() in between", lambda model: [model.exchange(), model.exchange()]),
+    ("mix() was called twice without exchange() in between", lambda model: [model.mix(), model.mix()]),
     ("call optimizer.step() after mix()", lambda m: [m.exchange(), nn.init.zeros_(m.module.late), m.mix()]),
-    ("not inside averaged()", mix_inside_averaged),
+    ("not allowed inside averaged()", mix_inside_averaged),
     ("parameters were replaced", lambda model: [replace_parameters(model), model.mix()]),
     ("parameters were replaced", lambda model: [replace_parameters(model), mix_inside_averaged(model)]),
     ("parameters were replaced", lambda m: [replace_parameters(m), m.resume_exchange(m.in_flight())]),

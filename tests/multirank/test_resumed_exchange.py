@@ -88,7 +88,7 @@ def test_averages_do_not_depend_on_the_size_of_messages():
         ends = []
         for size in (2**18, BLOCK):
             torch.manual_seed(0)
-            with patch.dict(exchange.MESSAGE, gloo=size):
+            with patch.dict(exchange.MIN_CHUNK_NUMEL, gloo=size):
                 model = DecentDP(nn.Linear(200, 200, bias=False), topology, comm_dtype=torch.int8)
                 ends.append(train(model, 5))
                 model.wait()

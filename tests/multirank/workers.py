@@ -13,7 +13,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from decent import World
-from decent.ranks.liveness import connections
+from decent.ranks.sockets import open_sockets
 
 
 def run_workers(launcher, n, function, *args, local_world_size=None, env=None):
@@ -44,7 +44,7 @@ def in_workers(n, local_world_size=None):
 def bytes_received():
     """Return how many bytes have arrived at this process's TCP connections."""
     total = 0
-    for fd in connections():
+    for fd in open_sockets():
         with socket.socket(fileno=os.dup(fd)) as connection, suppress(OSError):  # another kind
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 136)
             total += int.from_bytes(info[128:], sys.byteorder)  # tcpi_bytes_received

@@ -74,7 +74,7 @@ def test_context_length_option_matches_a_shorter_model(tmp_path, capsys):
     ("name", "content", "options", "message"),
     [
         ("a.txt", b"", [], "a.txt: contains no text"),
-        ("a.txt", b"\xff", [], "a.txt: not a text in UTF-8"),
+        ("a.txt", b"\xff", [], "a.txt: not UTF-8 text"),
         ("a.bin", b"\xff\xff\xff\xff", [], "a.bin: contains token id 65535, but the gpt2 tokenizer ends at 50256"),
         ("a.txt", b"a", ["--stride", "17"], "--stride 17: must be between 1 and the context length, 16"),
         ("a.txt", b"a", ["--batch-size", "0"], "--batch-size 0: must be at least 1"),

@@ -60,7 +60,7 @@ def test_default_mfu_depends_on_the_gpu():
         ("--mfu 47", "--mfu 47.0: must be a fraction"),
         ("--bandwidth 25", "--bandwidth 25 is not a bandwidth such as 25gbit"),
         ("--from none.toml", "none.toml: "),
-        (f"--from {CONFIG}", "decent-gpt2-small.toml: flops_per_s: Field required"),
+        (f"--from {CONFIG}", "errors: (1) flops_per_s is missing"),
         ("--nodes 4 train.nodes=4", "unknown key train.nodes"),
     ],
 )

@@ -124,7 +124,7 @@ class Job:
 
     def saved(self) -> list[int]:
         """Steps after which it saved on request."""
-        return [int(step) for step in re.findall(r"Asked to stop: ends after step (\d+)", self.log())]
+        return [int(step) for step in re.findall(r"Stopping on request after step (\d+)", self.log())]
 
     def resumed(self) -> list[int]:
         """Steps from which it resumed."""

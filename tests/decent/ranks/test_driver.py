@@ -8,13 +8,12 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from decent.ranks.driver import explain_old_driver
+from decent.ranks.driver import explain_old_driver, explain_old_gpu
 from scripts.run_files import load_gpt
 from tests.models import save_model
 from tests.test_train import assert_refused
 
-VERSION = torch.__version__.partition("+")[0]
-PIP = f"pip install torch=={VERSION}+cu126 --index-url https://download.pytorch.org/whl/cu126"
+PIP = "+cu126 --index-url https://download.pytorch.org/whl/cu126"
 
 
 def pretend(version=12040, device=os.devnull, change=setattr):
@@ -59,6 +58,7 @@ FIRST = "from tests.decent.ranks.test_driver import pretend, torch\n"
 @pytest.mark.parametrize("old", ["True", "os.environ['RANK'] == '1'"], ids=["all nodes", "one of two"])
 def test_old_driver_ends_all_ranks(launcher, old):
     gpu = "torch.cuda.is_available, torch.cuda.device_count = lambda: True, lambda: 1"
+    gpu += "; torch.cuda.get_arch_list = list"
     first = f"{FIRST}if {old}:\n    pretend()\nelse:\n    {gpu}"
     run = launcher.run(n=2, nodes=2, first=first, env={"CUDA_VISIBLE_DEVICES": "0"}, timeout_s=30)
     assert_refused(run, "CUDA 12.4", PIP)
@@ -70,3 +70,23 @@ def test_old_driver_ends_an_own_loop_unless_the_gpus_are_hidden(launcher, tmp_pa
     for visible, code in (("0", 2), ("", 0)):
         run = launcher.run(train_py=own, first=f"{FIRST}pretend()", env={"CUDA_VISIBLE_DEVICES": visible}, code=code)
         assert run.errors[0].count("\n") == (PIP in run.errors[0]) == (code == 2)
+
+
+@pytest.mark.parametrize(
+    ("version", "capability", "advice"),
+    [
+        ("2.14.1+cu130", (7, 0), "pip install torch==2.14.1+cu126"),
+        ("2.16.0+cu130", (7, 0), "pip install torch==2.13.0+cu126"),  # There is no 2.16.0+cu126.
+        ("2.16.0+cu130", (3, 7), "use a newer GPU"),
+        ("2.16.0+cu130", (8, 9), ""),
+        ("2.16.0+cu130", (13, 0), ""),
+    ],
+)
+def test_gpu_without_kernels_gets_advice_about_a_build_that_exists(monkeypatch, version, capability, advice):
+    monkeypatch.setattr(torch, "__version__", version)
+    monkeypatch.setattr(torch.cuda, "get_arch_list", lambda: ["sm_75", "sm_80", "sm_86", "sm_90a", "compute_120"])
+    monkeypatch.setattr(torch.cuda, "get_device_capability", lambda _: capability)
+
+    message = explain_old_gpu(torch.device("cuda", 0))
+    assert advice in message
+    assert bool(message) == bool(advice)

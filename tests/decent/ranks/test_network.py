@@ -1,5 +1,6 @@
 """Nodes that find each other. Each rank is a thread here; tests/test_two_machines.py has real nodes."""
 
+import os
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -9,8 +10,8 @@ import torch
 import torch.distributed as dist
 
 from decent import PeerError, World
-from decent.ranks import network
-from decent.ranks.rendezvous import _ask_all
+from decent.ranks import network, rendezvous
+from decent.ranks.store import ask_all
 
 
 def on_two_nodes(function):
@@ -18,7 +19,7 @@ def on_two_nodes(function):
     store = dist.HashStore()
     worlds = [World(rank, 2, 0, 1, torch.device("cpu")) for rank in range(2)]
     with ThreadPoolExecutor(2) as threads:
-        return list(threads.map(lambda world: function(partial(_ask_all, world, store), world.rank), worlds))
+        return list(threads.map(lambda world: function(partial(ask_all, store, world.rank, 2), world.rank), worlds))
 
 
 def test_node_of_the_store_listens_where_others_have_found_it(monkeypatch):
@@ -50,7 +51,8 @@ def test_all_nodes_say_which_one_is_not_reached(monkeypatch):
     first, second = on_two_nodes(connect)
     assert first == second
     assert f" at {unreachable} (" in first
-    assert "open all TCP ports between the nodes, or set GLOO_SOCKET_IFNAME" in first
+    assert "set GLOO_SOCKET_IFNAME and NCCL_SOCKET_IFNAME" in first
+    assert "must never face an untrusted network" in first
 
 
 def test_long_wait_names_the_place(monkeypatch, capsys):
@@ -60,4 +62,30 @@ def test_long_wait_names_the_place(monkeypatch, capsys):
         while "\n" not in said:
             time.sleep(0.01)
             said += capsys.readouterr().err
-    assert "still waits for other nodes, which shall meet at 127.0.0.1, port 9 (Connection refused)" in said
+    assert "is still waiting for other nodes to join the rendezvous at 127.0.0.1, port 9 (Connection refused)" in said
+
+
+@pytest.mark.parametrize("has_infiniband", [False, True])
+def test_nccl_gets_the_interface_of_gloo_unless_there_is_infiniband(monkeypatch, tmp_path, has_infiniband):
+    if has_infiniband:
+        (tmp_path / "mlx5_0").mkdir()
+    monkeypatch.setattr(rendezvous, "INFINIBAND_DEVICES", tmp_path)
+    monkeypatch.setattr(network, "choose_interface", lambda *_, **__: "eth1")
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+
+    settings = rendezvous._network_settings(World(0, 2, 0, 1, torch.device("cuda")), None)
+    assert settings.get("NCCL_SOCKET_IFNAME") == (None if has_infiniband else "=eth1")
+
+
+@pytest.mark.parametrize(("users_choice", "expected"), [(None, "0"), ("1", "1")])
+def test_older_nccl_backend_is_kept_unless_the_user_chooses(monkeypatch, users_choice, expected):
+    seen = []
+    monkeypatch.delenv("TORCH_DIST_USE_NCCL2", raising=False)
+    if users_choice:
+        monkeypatch.setenv("TORCH_DIST_USE_NCCL2", users_choice)
+    monkeypatch.setattr(rendezvous, "_open_default_group", lambda *_: seen.append(os.environ["TORCH_DIST_USE_NCCL2"]))
+    monkeypatch.setattr(rendezvous.groups, "close_groups", lambda: None)
+
+    with World(0, 1, 0, 1, torch.device("cuda", 0)).connected():
+        pass
+    assert seen == [expected]

@@ -13,4 +13,4 @@ from decent.run.summary import warn_of_shared_cards
 def test_islands_are_advised_where_workers_share_a_card(logged, topology, island_size, copies):
     overrides = [f"train.topology={topology}", f"train.island_size={island_size}"]
     warn_of_shared_cards(16, 4, load_config("config/decent-gpt2-small.toml", overrides))
-    assert [f"parameters {copies} x through each" in message for message in logged] == [True] * bool(copies)
+    assert [f"sends {copies} copies of the parameters" in message for message in logged] == [True] * bool(copies)

@@ -1,0 +1,96 @@
+"""The interface that the training loop expects of a data-parallel backend: DecentDP, AllReduceDP or DiLoCo."""
+
+from collections.abc import Iterator
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Any, Protocol, TypedDict
+
+import torch
+from torch import Tensor, nn
+
+CodecState = dict[str, list[Tensor]]
+
+
+class InFlight(TypedDict, total=False):
+    """The state that a backend needs, besides the parameters, to resume bitwise. Checkpoints store these keys."""
+
+    step: int
+    gossip_every: int | None  # None means that no exchange was in flight.
+    kind: str  # comm_dtype, topology and island size; the codec state is valid only for the same ones
+    past: CodecState
+    outer: list[list[Tensor]]  # DiLoCo's global parameters and outer momentum
+
+
+@dataclass
+class Traffic:
+    """Running totals of one rank's communication in training steps. NaN means that a total cannot be measured."""
+
+    sent_bytes: float = 0.0  # payload, without protocol overhead
+    wait_s: float = 0.0  # time for which compute stood still until other ranks' data had arrived
+
+    def count_all_reduce(self, n_bytes: float, n_ranks: int) -> None:
+        """Add what each rank sends in a ring all-reduce (Patarasuk & Yuan 2009)."""
+        self.sent_bytes += 2 * (n_ranks - 1) / n_ranks * n_bytes
+
+
+class Backend(Protocol):
+    """A module wrapped for data-parallel training. Every rank runs this step:
+
+        loss.backward()      under no_sync() for all micro-batches but the last
+        model.mix()
+        optimizer.step()
+        model.exchange()
+
+    mix, exchange, averaged, consensus_distance, weigh and resume_exchange are collectives.
+    """
+
+    module: nn.Module
+    island_size: int  # how many consecutive ranks hold identical parameters
+    step: int  # calls of exchange() so far
+    last_change: (
+        torch.cuda.Event | None
+    )  # on a GPU, an event behind the last update; an emergency checkpoint waits for it
+
+    def __call__(self, *args: Any, **kwargs: Any) -> Any: ...
+
+    def no_sync(self) -> AbstractContextManager[None]:
+        """Keep the gradients of the block's backward passes local."""
+        ...
+
+    def mix(self) -> None:
+        """Wait for the communication that overlapped with this step's compute, and apply its result."""
+        ...
+
+    def exchange(self) -> None:
+        """Start, or carry out, the communication that follows an update."""
+        ...
+
+    def averaged(self) -> AbstractContextManager[None]:
+        """Make the module hold the mean of all ranks' parameters inside the block."""
+        ...
+
+    def consensus_distance(self) -> float:
+        """Return the root mean square distance of the ranks' parameters from their mean."""
+        ...
+
+    def weigh(self, shares: tuple[int, ...]) -> None:
+        """Weight every rank by its local batch size in all averages from now on."""
+        ...
+
+    def in_flight(self) -> InFlight:
+        """Return the state to store in a checkpoint, between exchange() and the next mix()."""
+        ...
+
+    def resume_exchange(self, in_flight: InFlight) -> None:
+        """Continue from a checkpoint whose parameters have just been loaded."""
+        ...
+
+    # The rest is inherited from nn.Module.
+
+    def parameters(self) -> Iterator[nn.Parameter]: ...
+
+    def zero_grad(self) -> None: ...
+
+    def train(self) -> object: ...
+
+    def eval(self) -> object: ...

@@ -1,0 +1,46 @@
+"""The errors that end a run with a one-line message instead of a traceback. Each carries its exit code."""
+
+import re
+
+
+class SetupError(ValueError):
+    """Invalid input. All ranks raise it together."""
+
+    exit_code = 2
+
+    def __init__(self, message: str, rank: int | None = None) -> None:
+        super().__init__(message)
+        self.rank = rank  # the rank whose input is invalid; None if all ranks have the same problem
+
+
+class DriverError(SetupError):
+    """The installed build of torch cannot use a node's GPUs."""
+
+
+class LaunchError(RuntimeError):
+    """This process was started without what it needs to find the other ranks."""
+
+    exit_code = 2
+
+
+class PeerError(RuntimeError):
+    """Another rank died, failed, or did not respond in time."""
+
+    exit_code = 1
+    step = 0  # the training step in which it was noticed, if that is known
+
+
+class NonFiniteLoss(RuntimeError):
+    """The loss is NaN or infinite. Training on would only spread the damage to the other ranks."""
+
+    exit_code = 1
+
+
+def first_line(error: BaseException) -> str:
+    """Return the first line of an error's message, without the source location and boilerplate that gloo adds."""
+    lines = str(error).strip().splitlines()
+    if not lines:
+        return type(error).__name__
+
+    line = re.sub(r"\[\S+\.(cc|cpp|h):\d+\] ", "", lines[0])
+    return line.partition(". This is typically ")[0]

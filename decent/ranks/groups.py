@@ -1,0 +1,121 @@
+"""Process groups: creating them without blocking on a lost rank, and getting rid of them."""
+
+import ctypes
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from datetime import timedelta
+from functools import partial
+from typing import cast
+from weakref import WeakMethod, WeakSet
+
+import torch
+import torch.distributed as dist
+
+from decent.ranks.sockets import Inodes, recording_sockets, shut_down
+from decent.ranks.waiting import run_interruptibly, waits_are_aborted
+
+CPU = torch.device("cpu")
+CLOSED = "this model was wrapped inside a connected() block that has ended: wrap its module again in the new block"
+
+# The group for collectives on host memory. On GPUs it is a gloo group beside NCCL's default group, so that these
+# collectives do not wait for the GPU. None means the default group.
+cpu_group: dist.ProcessGroup | None = None
+
+_groups: WeakSet[dist.ProcessGroup] = WeakSet()
+_gloo_sockets: Inodes = {}
+_closers: list[WeakMethod[Callable[[], object]]] = []
+
+
+def group_timeout(timeout_s: float | None, device: torch.device) -> timedelta | None:
+    """Return the timeout of a process group on this device. None means PyTorch's default.
+
+    NCCL kills the process when its timeout expires. So it gets a minute more than the host, which can then name the
+    missing rank and save.
+    """
+    if timeout_s is None:
+        return None
+    margin_s = 60 if device.type == "cuda" else 0
+    return timedelta(seconds=timeout_s + margin_s)
+
+
+def open_default_group(
+    store: dist.Store, *, rank: int, world_size: int, device: torch.device, timeout_s: float | None
+) -> None:
+    """Create the default process group: gloo on CPUs, NCCL on GPUs. A collective."""
+    global cpu_group
+    timeout = group_timeout(timeout_s, device)
+    init_process_group = partial(
+        dist.init_process_group, store=store, rank=rank, world_size=world_size, timeout=timeout
+    )
+
+    if device.type == "cuda":
+        torch.cuda.set_device(device)
+        # NCCL has no timeout while it connects, so enforce one from outside.
+        run_interruptibly(partial(init_process_group, backend="nccl", device_id=device), device, timeout_s)
+        cpu_group = new_group(CPU, timeout_s)
+    else:
+        with recording_sockets(_gloo_sockets):
+            run_interruptibly(partial(init_process_group, backend="gloo"), device)
+        cpu_group = None
+
+    _groups.add(cast(dist.ProcessGroup, dist.group.WORLD))
+
+
+def new_group(device: torch.device, timeout_s: float | None, ranks: Sequence[int] | None = None) -> dist.ProcessGroup:
+    """Create a process group for tensors on this device. A collective, also for ranks outside the group."""
+    is_gloo = device.type == "cpu" and dist.get_backend() in ("gloo", "nccl")
+    create = partial(
+        dist.new_group,
+        ranks=None if ranks is None else list(ranks),
+        timeout=group_timeout(timeout_s, device),
+        backend="gloo" if is_gloo else None,
+    )
+    with recording_sockets(_gloo_sockets) if is_gloo else nullcontext():
+        group = run_interruptibly(create, device)
+
+    if isinstance(group, dist.ProcessGroup):  # Ranks outside the group get a placeholder.
+        _groups.add(group)
+    return cast(dist.ProcessGroup, group)
+
+
+def close_at_end(close: Callable[[], object]) -> None:
+    """Register a bound method that drops its object's references to process groups when connected() ends.
+
+    The threads of a gloo group live as long as anything refers to the group, for example a model that is saved after
+    the block. If such a thread frees a tensor while Python shuts down, the process aborts.
+    """
+    _closers.append(WeakMethod(close))
+
+
+def close_groups() -> None:
+    """Destroy all process groups, whoever refers to them."""
+    global cpu_group
+    while _closers:
+        close = _closers.pop()()
+        if close is not None:
+            close()
+
+    if waits_are_aborted():  # A rank was lost when this one no longer needed it.
+        abandon_groups()
+
+    cpu_group = None
+    _gloo_sockets.clear()
+    dist.destroy_process_group()
+
+
+def disconnect_groups() -> None:
+    """Shut down gloo's connections after a failure, which ends most direct torch.distributed calls that are blocked.
+
+    NCCL's connections stay open, because NCCL would abort the process.
+    """
+    shut_down(_gloo_sockets)
+
+
+def abandon_groups() -> None:
+    """Leak the process groups after a failure, so that the process can exit.
+
+    The destructor of a group joins its threads, and these may be waiting for a lost rank until the timeout.
+    """
+    for group in _groups:
+        ctypes.pythonapi.Py_IncRef(ctypes.py_object(group))
+    _groups.clear()

@@ -1,0 +1,77 @@
+"""A process's place in the run, as told by its launcher: torchrun, SLURM, or none."""
+
+import os
+from dataclasses import dataclass
+from typing import Self
+
+import torch
+
+
+@dataclass(frozen=True)
+class Launch:
+    """The facts about this process that need no communication. World adds the collectives."""
+
+    rank: int
+    world_size: int
+    local_rank: int  # the rank among the workers of this node
+    local_world_size: int
+    device: torch.device  # a GPU for this worker alone, or the CPU
+    n_gpus: int = 0  # on this node
+    n_mpi: int = 0  # the number of processes, if mpirun started them without torchrun
+    job_id: str | None = None  # SLURM's job id, which survives a requeue
+    requeue_count: int = 0  # restarts of the job by SLURM
+    restart_count: int = 0  # restarts of the workers by torchrun
+    max_restarts: int = 0  # torchrun's option; above 0, nodes may leave and join
+    store_stays: bool = False  # The workers use the store of torchrun's agent, which outlives their restarts.
+    agent: str = ""  # unused; it keeps the later fields in their positions
+    error_file: str | None = None  # torchrun reports what a failing worker writes to this file.
+
+    @classmethod
+    def from_env(cls) -> Self:
+        """Read torchrun's and SLURM's environment variables. A plain `python train.py` is a world of one."""
+        env = {name: value for name, value in os.environ.items() if value}
+        local_rank = int(env.get("LOCAL_RANK", "0"))
+        local_world_size = int(env.get("LOCAL_WORLD_SIZE", "1"))
+
+        # Ask torch, because SLURM sets CUDA_VISIBLE_DEVICES on machines without a GPU too.
+        n_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
+        if n_gpus == 1 and local_rank == 0 and env.get("CUDA_VISIBLE_DEVICES", "").isdigit():
+            n_gpus = local_world_size  # torchrun --virtual-local-rank shows each worker only its own GPU.
+        device = torch.device("cuda", local_rank) if n_gpus >= local_world_size else torch.device("cpu")
+
+        n_mpi = 0
+        if "RANK" not in env:
+            n_mpi = int(env.get("OMPI_COMM_WORLD_SIZE") or env.get("PMI_SIZE") or 0)
+
+        return cls(
+            rank=int(env.get("RANK", "0")),
+            world_size=int(env.get("WORLD_SIZE", "1")),
+            local_rank=local_rank,
+            local_world_size=local_world_size,
+            device=device,
+            n_gpus=n_gpus,
+            n_mpi=n_mpi,
+            job_id=env.get("SLURM_JOB_ID"),
+            requeue_count=int(env.get("SLURM_RESTART_COUNT", "0")),
+            restart_count=int(env.get("TORCHELASTIC_RESTART_COUNT", "0")),
+            max_restarts=int(env.get("TORCHELASTIC_MAX_RESTARTS", "0")),
+            store_stays=env.get("TORCHELASTIC_USE_AGENT_STORE") == "True",
+            error_file=env.get("TORCHELASTIC_ERROR_FILE"),
+        )
+
+    @property
+    def has_other_nodes(self) -> bool:
+        return self.local_world_size < self.world_size
+
+    def require_gpus(self) -> None:
+        """Raise a ValueError if this node has GPUs, but fewer than workers."""
+        if 0 < self.n_gpus < self.local_world_size:
+            raise ValueError(
+                f"{self.local_world_size} workers on a node with {self.n_gpus} GPUs: "
+                f"pass --nproc_per_node={self.n_gpus}, or hide the GPUs with CUDA_VISIBLE_DEVICES=''"
+            )
+
+    def synchronize(self) -> None:
+        """Wait until the device has finished its queued work, except for an exchange in the background."""
+        if self.device.type == "cuda":
+            torch.cuda.current_stream(self.device).synchronize()

@@ -1,0 +1,55 @@
+"""Operations on TCP connections that torch.distributed opens and does not expose."""
+
+import os
+import socket
+import stat
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+
+Inodes = dict[int, int]  # by file descriptor; an inode tells a socket from a later one with the same descriptor
+
+
+def open_sockets() -> Inodes:
+    """Return all sockets of this process."""
+    sockets: Inodes = {}
+    for fd in map(int, os.listdir("/dev/fd")):
+        with suppress(OSError):  # The descriptor of the listing itself is closed by now.
+            status = os.fstat(fd)
+            if stat.S_ISSOCK(status.st_mode):
+                sockets[fd] = status.st_ino
+    return sockets
+
+
+@contextmanager
+def recording_sockets(sockets: Inodes) -> Generator[None]:
+    """Add the sockets that are opened during the block to `sockets`."""
+    before = open_sockets()
+    yield
+    sockets.update(open_sockets().items() - before.items())
+
+
+def fail_after_silence(fd: int, limit_s: int) -> None:
+    """Make a connection fail once the other node has been silent for limit_s. It must carry little data.
+
+    A node that loses power or its network does not close its connections, and TCP would retry for 15 minutes. The
+    kernel answers these keepalive probes, so a process that is merely busy or stopped does not count as silent.
+    """
+    if not hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux only
+        return
+
+    with suppress(OSError), socket.socket(fileno=os.dup(fd)) as connection:  # Not every socket is a TCP socket.
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * limit_s)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, limit_s // 3))
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+
+
+def shut_down(sockets: Inodes) -> None:
+    """Shut down the connections among these sockets that are still open, so that calls waiting on them fail."""
+    for fd, inode in list(sockets.items()):
+        with suppress(OSError):
+            if os.fstat(fd).st_ino != inode:
+                continue
+            with socket.socket(fileno=os.dup(fd)) as connection:
+                connection.getpeername()  # raises for a listening socket, which gloo must keep
+                connection.shutdown(socket.SHUT_RDWR)

@@ -1,0 +1,138 @@
+"""The one way to wait for other ranks, on CPUs and on GPUs. Losing a rank interrupts it.
+
+Neither communication library can be trusted to notice a lost peer. NCCL kernels wait forever. gloo wakes up transfers
+that have not begun, but sleeps until its timeout on a message that is half sent, and on a slow link one nearly always
+is. So the training thread never blocks inside either library. The work runs elsewhere (in gloo's threads, in a daemon
+thread, or on a CUDA stream), and the training thread polls it in `wait_until`, which raises as soon as the failure
+detector in liveness.py calls `abort_waits`.
+"""
+
+import threading
+import time
+from collections.abc import Callable, Generator
+from concurrent import futures
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from typing import TypeVar
+
+import torch
+import torch.distributed as dist
+
+from decent.errors import PeerError, first_line
+
+T = TypeVar("T")
+
+CHECK_INTERVAL_S = 0.05  # between two checks for a lost rank; finished work ends a wait at once
+GPU_POLL_INTERVAL_S = 1e-4
+
+_abort_reason: str | None = None
+
+
+class WaitAborted(dist.DistNetworkError):
+    """A wait was interrupted because a rank is lost or has failed."""
+
+
+def abort_waits(reason: str | None) -> None:
+    """Make all current and future waits for unfinished work raise WaitAborted. None allows waiting again."""
+    global _abort_reason
+    _abort_reason = reason
+
+
+def waits_are_aborted() -> bool:
+    return _abort_reason is not None
+
+
+def wait_until(poll: Callable[[], bool], timeout_s: float | None = None) -> None:
+    """Call `poll`, which may block briefly, until it returns True.
+
+    Raises a DistNetworkError if a rank is lost first, or after timeout_s.
+    """
+    start_s = time.monotonic()
+    while not poll():
+        if _abort_reason is not None:
+            raise WaitAborted(_abort_reason)
+        if timeout_s is not None and time.monotonic() > start_s + timeout_s:
+            raise dist.DistNetworkError(f"no response within {timeout_s:g} s")
+
+
+def wait_for_gpu(done: Callable[[], bool], timeout_s: float | None) -> None:
+    """Wait until a GPU is `done` with work that depends on other ranks.
+
+    The host must call this before it queues anything that needs the result. Otherwise the launch queue fills up behind
+    a stuck collective, and the driver blocks the host where no signal or thread can reach it. This also guarantees that
+    every queued update can finish whoever is lost, so a survivor always holds the state of a whole step.
+    """
+
+    def poll() -> bool:
+        if done():
+            return True
+        time.sleep(GPU_POLL_INTERVAL_S)
+        return done()
+
+    wait_until(poll, timeout_s)
+
+
+def wait_for_work(work: dist.Work | None, device: torch.device | None = None, timeout_s: float | None = None) -> None:
+    """Wait for a collective that was started with async_op=True. Not for a send or receive.
+
+    Args:
+        device: where its tensors are, if that is a GPU.
+        timeout_s: the limit on a GPU. On a CPU the timeout of the process group applies.
+    """
+    assert work is not None, "the collective was not started with async_op=True"
+    if device is not None and device.type == "cuda":
+        work.wait()  # only makes the current stream wait
+        wait_for_gpu(torch.cuda.current_stream(device).query, timeout_s)
+        return
+
+    def poll() -> bool:
+        with suppress(RuntimeError):  # It is not finished yet, or the last wait() below raises the error again.
+            work.wait(timedelta(seconds=CHECK_INTERVAL_S))
+        return work.is_completed()
+
+    wait_until(poll)
+    with communicating():
+        work.wait()
+
+
+def wait_for_future(future: futures.Future[T], timeout_s: float | None = None) -> T:
+    """Return the result of a function that communicates in another thread, or raise its error."""
+    wait_until(lambda: future.done() or bool(futures.wait([future], CHECK_INTERVAL_S).done), timeout_s)
+    return future.result()
+
+
+def run_interruptibly(function: Callable[[], T], device: torch.device, timeout_s: float | None = None) -> T:
+    """Return the result of a blocking call that has no asynchronous form, such as creating a process group."""
+
+    def run_on_device() -> T:
+        if device.type == "cuda":
+            torch.cuda.set_device(device)  # The current device is thread-local.
+        return function()
+
+    future: futures.Future[T] = futures.Future()
+    start_daemon(lambda: fulfill(future, run_on_device), name="connect")
+    return wait_for_future(future, timeout_s)
+
+
+def start_daemon(function: Callable[[], object], *, name: str) -> None:
+    """Start a thread that Python does not join at exit, as it would an executor's: it may be stuck inside gloo."""
+    threading.Thread(target=function, name=name, daemon=True).start()
+
+
+def fulfill(future: futures.Future[T], function: Callable[[], T]) -> None:
+    """Call a function, and store its result or its error in a future."""
+    try:
+        future.set_result(function())
+    except BaseException as error:
+        future.set_exception(error)
+
+
+@contextmanager
+def communicating() -> Generator[None]:
+    """Give the errors of a block that only communicates a type of their own. gloo raises plain RuntimeErrors."""
+    try:
+        yield
+    except (dist.DistError, PeerError):
+        raise
+    except RuntimeError as error:
+        raise dist.DistNetworkError(first_line(error)) from error

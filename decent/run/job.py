@@ -1,0 +1,113 @@
+"""A run on whose configuration all ranks have agreed: opening its directory, and ending it."""
+
+import signal
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import date
+from pathlib import Path
+
+from loguru import logger
+
+from decent.errors import NonFiniteLoss
+from decent.ranks.liveness import Liveness, is_of_a_peer
+from decent.ranks.stop import StopRequest
+from decent.ranks.world import World
+from decent.run import Config, summary
+from decent.run.batch_plan import BatchPlan
+from decent.run.directory import RunDir
+from decent.run.interfaces import Dataset, LanguageModel
+from decent.run.log import RunLog, log_to_file
+from decent.run.model_files import load_first_weights_
+from decent.run.restart import find_start
+from decent.run.waits import announce
+from decent.run.wandb_run import require_login, start_wandb
+
+
+@dataclass(frozen=True)
+class Run:
+    """One training run. cfg is the same on all ranks, with every default resolved."""
+
+    cfg: Config
+    world: World
+    workers_per_node: int  # If the nodes differ in size, this is 1, and every worker counts as a node.
+    stop: StopRequest
+    liveness: Liveness
+    batch_plan: BatchPlan = field(default_factory=BatchPlan)  # shares.share_out fills it in.
+
+    def open(self, gpt: LanguageModel, dataset: Dataset) -> RunLog:
+        """Create or reopen the run directory, and return the run's log. This also loads cfg.init_from into gpt.
+
+        A collective, to be called inside world.raise_on_all_ranks(). Nothing is written until all checks have passed.
+        """
+        cfg = self.cfg
+        world = self.world
+        reports_to_wandb = cfg.log.wandb_log and world.rank == 0
+
+        # Check the input on all ranks.
+        directory = RunDir(world, cfg)
+        changes = world.first(directory.changes())  # Only a disk that holds the run knows them.
+        resumes = bool(find_start(world, directory.path / "checkpoint", cfg))
+        world.require_equal(dataset.identity)
+        if cfg.init_from and not resumes:
+            self._load_initial_weights_(gpt, dataset)
+            changes.append(f"initial weights from {cfg.init_from}")
+        if reports_to_wandb and not resumes:
+            require_login()
+        announce("Preparing the run directory, connecting the workers, and looking for a checkpoint")
+        world.barrier()
+
+        # Write the first files.
+        directory.take()
+        if world.is_writer:
+            log_to_file(directory.path / "train.log")
+            dataset.write_vocabulary(directory.path, resumes=resumes)
+        if reports_to_wandb:
+            start_wandb(cfg, directory.path, directory.run_id)
+
+        logger.info("; ".join([f"Run directory: {directory.path} ({date.today()})", *changes]))
+        summary.log_launcher_advice(world)
+        summary.log_method_and_model(world, cfg, self.workers_per_node, gpt)
+        logger.info(dataset.description)
+        return RunLog(world, cfg, directory.path, gpt, dataset.identity)
+
+    @contextmanager
+    def training(self, log: RunLog, first_step: int) -> Generator[None]:
+        """Run the log during the remaining steps, and tell the other ranks at once if this one fails. A collective."""
+        summary.log_batches(self.world, self.cfg, self.batch_plan)
+        try:
+            with log.running(first_step), self.liveness.report_own_error():
+                yield
+        except Exception as error:
+            # This rank's loss would be the next to diverge, so its state must not become an emergency checkpoint.
+            if is_of_a_peer(error) and self.liveness.peer_loss_is_not_finite():
+                raise NonFiniteLoss(self.liveness.ended()) from None
+            raise
+
+    def exit_code(self, *, saved: bool, stopped: bool) -> int:
+        """Return 0 for a finished run, 1 if its last state is not saved, and 128 + N if signal N stopped it.
+
+        SIGUSR1 gives 0, which the sbatch scripts need to requeue the job. A job that cannot save is not requeued.
+        """
+        if not saved:
+            return 1
+        if not stopped or self.stop.number in (0, signal.SIGUSR1):
+            return 0
+
+        self.stop.ends_by_ctrl_c = self.stop.number == signal.SIGINT and self.world.world_size == 1
+        return 128 + self.stop.number
+
+    def _load_initial_weights_(self, gpt: LanguageModel, dataset: Dataset) -> None:
+        """Load cfg.init_from. A rank that lacks the model gets rank 0's parameters when the backend is created."""
+        source = self.cfg.init_from
+
+        # Rank 0 goes first, so that the others may find its download on a shared disk.
+        if self.world.rank == 0:
+            announce(f"Loading the weights of {source}")
+            load_first_weights_(gpt, self.cfg, dataset)
+
+        # A path that exists only on some nodes must not be mistaken for the name of a model on the Hub.
+        is_local_path = self.world.all_gather(Path(source).exists())
+        if self.world.rank > 0 and is_local_path[self.world.rank] == is_local_path[0]:
+            with suppress(ValueError, OSError):
+                load_first_weights_(gpt, self.cfg, dataset)

@@ -1,0 +1,102 @@
+"""Upgrading what older versions wrote to disk. The rest of the program knows only today's formats."""
+
+import json
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, cast
+
+from loguru import logger
+
+from decent.backend import InFlight
+from decent.run import Config, checkpoint_files
+from decent.run.checkpoint_files import checkpoint_name, is_real_directory, list_checkpoints
+from decent.run.records import About
+
+# Version 0.2 hid a checkpoint while writing or removing it, and kept emergency states in a hidden directory.
+HIDDEN_WHILE_WRITING = re.compile(r"\.step-\d{9}")
+HIDDEN_WHILE_REMOVING = re.compile(r"\.old-step-\d{9}")
+EMERGENCY_STATES = re.compile(r"\.left-\d{9}")
+EMERGENCY_STATE = re.compile(r"island-\d{5}")
+
+
+def with_defaults(about: About) -> About:
+    """Return the description of a checkpoint, with the keys that older versions did not write."""
+    return {"island_size": 1, "shares": "equal", **about}
+
+
+def rename_old_folders(folder: Path) -> None:
+    """Turn what a kill or a lost worker has left of a version 0.2 run into checkpoints."""
+    # A checkpoint stayed hidden until all disks had its index.
+    for hidden in _subdirectories(folder, HIDDEN_WHILE_WRITING):
+        path = folder / hidden.name.removeprefix(".")
+        if not path.exists():
+            hidden.rename(path)
+
+    for directory in _subdirectories(folder, EMERGENCY_STATES)[-1:]:
+        if not (directory / "spoiled").exists():  # That file marked a run whose loss was not finite.
+            _adopt_emergency_state(directory, folder)
+
+
+def remove_old_folders(folder: Path) -> None:
+    """Remove the hidden directories of version 0.2 that rename_old_folders had no use for."""
+    with suppress(OSError):
+        for path in _subdirectories(folder, HIDDEN_WHILE_WRITING) + _subdirectories(folder, HIDDEN_WHILE_REMOVING):
+            checkpoint_files.remove(path)
+
+        for directory in _subdirectories(folder, EMERGENCY_STATES):
+            for state in _subdirectories(directory, EMERGENCY_STATE):
+                (state / "state.json").unlink(missing_ok=True)
+                checkpoint_files.remove(state)
+            (directory / "spoiled").unlink(missing_ok=True)
+            checkpoint_files.remove(directory)
+
+
+def translate_exchange(in_flight: InFlight, cfg: Config) -> InFlight:
+    """Return the saved state of an exchange in today's format.
+
+    Version 0.2 had other keys, and exchanged all parameters at once in every gossip_every-th step.
+    """
+    old = cast(dict[str, Any], in_flight)
+    if "snapshots" not in old:
+        return in_flight
+
+    if old["gossip_every"] != 1 or cfg.train.comm_dtype == "int4" or cfg.train.averages_moments:
+        logger.info("The exchange that an older version had started is replaced, so this resume is not bitwise exact")
+
+    upgraded: InFlight = {"step": old["step"], "gossip_every": old["gossip_every"]}
+    for kind, sent_bounds in old.get("bounds", {}).items():
+        dtype, topology, node_size, island_size = kind.split()
+        if dtype == "torch.int8" and old["gossip_every"] == 1:
+            node_size = node_size if topology == "alternating-exp-ring" else "1"
+            upgraded["kind"] = f"{dtype} {topology} {node_size} {island_size}"
+            upgraded["past"] = {"sent": sent_bounds}
+    return upgraded
+
+
+def find_old_run_id(run_dir: Path) -> str | None:
+    """Return the id of a version 0.2 run, which is only in the name of its W&B directory: [offline-]run-TIME-ID."""
+    try:
+        name = (run_dir / "wandb/latest-run").readlink().name
+    except OSError:
+        return None
+    return re.sub(r"(offline-)?run-\d+_\d+-", "", name)
+
+
+def _adopt_emergency_state(directory: Path, folder: Path) -> None:
+    """Make a checkpoint of the newest state that a survivor has saved, if it is newer than all checkpoints."""
+    states = {path.parent: json.loads(path.read_text()) for path in directory.glob("*/state.json")}
+    if not states:
+        return
+
+    newest = max(states, key=lambda path: states[path]["step"])
+    state = states[newest]
+    name = checkpoint_name(state["step"])
+    if name > max((path.name for path in list_checkpoints(folder)), default=checkpoint_name(0)):
+        checkpoint = newest.rename(folder / name)
+        checkpoint_files.write_left_index(checkpoint, state["step"], state["about"], state["worker"])
+        (checkpoint / "state.json").unlink()
+
+
+def _subdirectories(directory: Path, name: re.Pattern[str]) -> list[Path]:
+    return [path for path in sorted(directory.glob("*")) if name.fullmatch(path.name) and is_real_directory(path)]

@@ -1,0 +1,102 @@
+"""The contract of decent.Backend, for every backend."""
+
+import copy
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from decent import AllReduceDP, DecentDP, DiLoCo
+from decent.checksum import are_equal
+from tests.multirank.workers import bytes_received, in_workers, run_workers
+
+N_WORKERS = 4
+CPU = torch.device("cpu")
+BACKENDS = {
+    "gossip": lambda module: DecentDP(module, "exp"),
+    "gossip in int8": lambda module: DecentDP(module, "ring", comm_dtype=torch.int8, gossip_every=2),
+    "islands": lambda module: DecentDP(module, "exp", island_size=2),
+    "DDP": lambda module: AllReduceDP(module, CPU),
+    "DDP in 16 bits": lambda module: AllReduceDP(module, CPU, comm_dtype=torch.bfloat16),
+    "DiLoCo": lambda module: DiLoCo(module, every=2),
+    "DiLoCo in int8": lambda module: DiLoCo(module, every=2, comm_dtype=torch.int8),
+}
+
+
+def make_module(seed):
+    torch.manual_seed(seed)
+    return nn.Linear(512, 512)
+
+
+def backward(model, step, micro_step=0):
+    generator = torch.Generator().manual_seed(1000 * dist.get_rank() + 10 * step + micro_step)
+    model(torch.randn(4, 512, generator=generator)).square().mean().backward()
+
+
+def train(model, until, *, evaluates=False):
+    """Train with two micro-batches per step, and return a copy of the weights."""
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    for step in range(model.step, until):
+        with model.no_sync():
+            backward(model, step)
+        backward(model, step, micro_step=1)
+        model.mix()
+        optimizer.step()
+        model.exchange()
+        optimizer.zero_grad()
+
+        if evaluates:
+            with model.averaged():
+                assert are_equal(model.parameters())
+                assert model.consensus_distance() >= 0
+    return model.module.weight.detach().clone()
+
+
+def check_contract(name):
+    rank = dist.get_rank()
+    plain, evaluated, resumed = (BACKENDS[name](make_module(seed=rank)) for _ in range(3))
+    assert torch.equal(plain.module.weight, make_module(seed=0).weight), "all ranks start from rank 0's weights"
+
+    # What the backend counts as sent is what arrives.
+    dist.barrier()
+    received_before = bytes_received()
+    dist.barrier()
+    final = train(plain, until=8)
+    getattr(plain, "wait", dist.barrier)()
+    totals = torch.tensor([plain.traffic.sent_bytes, bytes_received() - received_before])
+    dist.all_reduce(totals)
+    sent, received = totals.tolist()
+    assert sent == pytest.approx(received, rel=0.03)
+
+    assert plain.step == 8
+    assert are_equal([final]) or plain.island_size < N_WORKERS
+
+    # Neither evaluating nor resuming changes the result.
+    train(evaluated, until=3, evaluates=True)
+    resumed.module.load_state_dict(evaluated.module.state_dict())
+    resumed.resume_exchange({**copy.deepcopy(evaluated.in_flight()), "step": 3})
+    assert torch.equal(train(evaluated, until=8, evaluates=True), final)
+    assert torch.equal(train(resumed, until=8), final)
+
+
+@pytest.mark.parametrize("name", BACKENDS)
+def test_backend_keeps_the_contract(launcher, name):
+    run_workers(launcher, N_WORKERS, check_contract, name)
+
+
+@in_workers(3)
+def test_ddp_backend_rounds_like_torchs_ddp():
+    """With three ranks, dividing by 3 and multiplying by 1/3 differ."""
+    ours = AllReduceDP(nn.Linear(512, 512, bias=False), CPU)
+    reference = nn.parallel.DistributedDataParallel(copy.deepcopy(ours.module))
+    for model in (ours, reference):
+        backward(model, step=0)
+    assert torch.equal(ours.module.weight.grad, reference.module.weight.grad)
+
+
+@in_workers(1)
+def test_diloco_refuses_what_it_cannot_do():
+    with pytest.raises(ValueError, match=r"DiLoCo cannot send torch\.bfloat16"):
+        DiLoCo(nn.Linear(2, 2), comm_dtype=torch.bfloat16)
+    assert not hasattr(DiLoCo(nn.Linear(2, 2)), "average_also")
