@@ -41,15 +41,15 @@ class Backend(Protocol):
         optimizer.step()
         model.exchange()
 
-    mix, exchange, averaged, consensus_distance, weigh and resume_exchange are collectives.
+    mix, exchange, averaged, consensus_distance, weigh and resume_exchange are collectives. A backend may also have
+    an attribute `traffic` of type Traffic, which the log then reports.
     """
 
     module: nn.Module
     island_size: int  # how many consecutive ranks hold identical parameters
     step: int  # calls of exchange() so far
-    last_change: (
-        torch.cuda.Event | None
-    )  # on a GPU, an event behind the last update; an emergency checkpoint waits for it
+    # On a GPU, an event recorded after the last update, for which an emergency checkpoint waits. None on a CPU.
+    last_change: torch.cuda.Event | None
 
     def __call__(self, *args: Any, **kwargs: Any) -> Any: ...
 

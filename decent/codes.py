@@ -15,7 +15,7 @@ from decent.backend import CodecState
 from decent.modulo import REACH, plan_modulo
 from decent.topology import BLOCK, Topology
 
-GROUP = 128  # values that share a scale in Fractions
+GROUP = 128  # values that share a scale in AbsmaxInt8
 INT4: torch.dtype = torch.int4  # pyright: ignore[reportAttributeAccessIssue]
 
 # Exchanges per-block bounds. It returns their maximum over the local side, followed by those of each peer.
@@ -63,7 +63,7 @@ def count_parts(gossip_every: int, comm_dtype: torch.dtype | None) -> int:
     return gossip_every * (2 if comm_dtype == INT4 else 1)
 
 
-class Plain:
+class Cast:
     """Sends values as they are, or cast to a floating-point dtype."""
 
     is_stateful = False
@@ -91,7 +91,7 @@ class Plain:
         pass
 
 
-class EightBits:
+class ModuloInt8:
     """int8 for parameters: grid positions modulo 256, with one scale per block. See modulo.py for the proof.
 
     The state holds, for each buffer, the last "averages", and per block the bound on its change that this rank last
@@ -154,7 +154,7 @@ class EightBits:
                 tensor.copy_(new_tensor)
 
 
-class Fractions:
+class AbsmaxInt8:
     """int8 for momentum and for DiLoCo's changes: absmax quantization with one scale per GROUP values.
 
     Fewer bits would harm AdamW, which divides the momentum by its magnitude.

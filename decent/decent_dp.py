@@ -53,13 +53,13 @@ class DecentDP(Replica):
         comm_dtype: torch.bfloat16 or torch.int8 quantizes what is sent, in a way that preserves the mean over the
             ranks. torch.int4 means int8 with twice as many fragments.
         gossip_every: the number of fragments, k. Ranks still communicate in every step, but send 1/k of the parameters.
-            "auto" measures the network and the second step, and picks the smallest k that overlaps with compute.
+            "auto" times the network and one step's compute, and picks the smallest k at which the two overlap.
         timeout_s: how long to wait for a rank that does not respond. None means PyTorch's default.
         island_size: this many consecutive ranks all-reduce their gradients as in DDP, and gossip as one unit. In an
             island, every parameter needs a gradient in every step.
         shares: every rank's local batch size, if they differ. Averages are weighted by it.
         seed: for a random topology. It must be the same on all ranks.
-        example: ignored.
+        example: unused; kept for callers that pass later arguments by position.
     """
 
     def __init__(
@@ -92,8 +92,9 @@ class DecentDP(Replica):
         self._pace: Pace | None = None
 
         # The island wraps the same module, so it must not be registered as a submodule of this one.
-        self._island: AllReduceDP | None
-        object.__setattr__(self, "_island", self._join_island() if island_size > 1 else None)
+        self._island: AllReduceDP | None = None
+        if island_size > 1:
+            object.__setattr__(self, "_island", self._join_island())
 
         self._exchange = Exchange(self.topology, self._flat, comm_dtype=comm_dtype, timeout_s=timeout_s)
         with self._blame_peers():
@@ -135,7 +136,7 @@ class DecentDP(Replica):
             self._start()
 
         if self._pace is not None and self.gossip_every is None:
-            self._pace.begin()
+            self._pace.begin()  # With "auto", nothing was started. Time the next step's compute alone.
 
     def wait(self) -> None:
         """Wait for the exchange in flight. Its result stays valid for the next mix()."""
@@ -180,7 +181,7 @@ class DecentDP(Replica):
 
     def in_flight(self) -> InFlight:
         """Return what resume_exchange() needs, besides the parameters, to restart the exchange in flight."""
-        state: InFlight = {"step": self.step, "gossip_every": self.gossip_every, "kind": self._kind}
+        state: InFlight = {"step": self.step, "gossip_every": self.gossip_every, "kind": self._codec_signature}
 
         codec = self._exchange.code
         if codec.is_stateful:
@@ -201,7 +202,7 @@ class DecentDP(Replica):
 
         # With gossip_every = "auto", keep the saved choice if it still applies. Otherwise measure again.
         saved_gossip_every = in_flight["gossip_every"]
-        same_setup = in_flight.get("kind") == self._kind
+        same_setup = in_flight.get("kind") == self._codec_signature
         if self._pace is not None:
             self.gossip_every = saved_gossip_every if same_setup else None
             self._pace.cancel()
@@ -252,15 +253,16 @@ class DecentDP(Replica):
         if self._moments is not None:
             n_moment_fragments = self._moments.count_parts(n_fragments, self.topology.period)
 
-        # A momentum value always takes one byte.
         bytes_per_parameter = (self._comm_dtype or self._flat[0].dtype).itemsize
-        return 1 / n_fragments + 1 / bytes_per_parameter / n_moment_fragments
+        parameter_fraction = 1 / n_fragments
+        momentum_fraction = 1 / bytes_per_parameter / n_moment_fragments  # A momentum value always takes one byte.
+        return parameter_fraction + momentum_fraction
 
     def _topology_weights(self) -> list[float]:
         return [self.topology.weight_of(rank) for rank in range(self.topology.world_size)]
 
     @property
-    def _kind(self) -> str:
+    def _codec_signature(self) -> str:
         """The settings on which the codec's state depends. Checkpoints store this string, so its format is fixed."""
         topology = self.topology
         node_size = topology.local_world_size if topology.name == "alternating-exp-ring" else 1

@@ -36,15 +36,18 @@ from torch.profiler import record_function
 
 from decent import background
 from decent.backend import Traffic
-from decent.codes import INT4, Codec, EightBits, Fractions, ParameterCodec, Plain
+from decent.codes import INT4, AbsmaxInt8, Cast, Codec, ModuloInt8, ParameterCodec
 from decent.moments import Moments
 from decent.ranks.groups import CLOSED, close_at_end, new_group
-from decent.ranks.waiting import communicating
+from decent.ranks.waiting import as_network_error
 from decent.topology import BLOCK, Group, Topology, choose_part, plan_group
 
 MIN_CHUNK_NUMEL = {"gloo": 2**18, "nccl": 2**24}  # Every message has a fixed cost.
-MIN_CHUNK_FRACTION = {"gloo": 0, "nccl": 1 / 20}  # A chunk takes up to 41 kernels, and a GPU queues only 1,000.
-CHUNKS_IN_FLIGHT = 8
+
+# A chunk launches up to 41 kernels and CUDA queues about 1,000, so on a GPU a shard has at most 20 chunks.
+MIN_CHUNK_FRACTION = {"gloo": 0, "nccl": 1 / 20}
+
+CHUNKS_IN_FLIGHT = 9
 
 
 class PendingChunk(NamedTuple):
@@ -106,17 +109,17 @@ class Exchange:
     def plan(self, topology: Topology) -> None:
         """Use this topology from now on. Only its weights may differ from the previous one's."""
         self._topology = topology
-        self._groups = [plan_group(topology, round_, dist.get_rank()) for round_ in range(topology.period)]
+        self._round_plans = [plan_group(topology, round_, dist.get_rank()) for round_ in range(topology.period)]
 
         uses_int8 = self._comm_dtype in (torch.int8, INT4)
-        self.code: ParameterCodec = EightBits(topology, self._buffers) if uses_int8 else Plain(self._comm_dtype)
+        self.code: ParameterCodec = ModuloInt8(topology, self._buffers) if uses_int8 else Cast(self._comm_dtype)
 
     def connect(self, round_: int) -> None:
         """Open the connections of a round by exchanging a few zeros."""
-        group = self._groups[round_]
+        group = self._round_plans[round_]
         self.peers = group.ranks
         zeros = self._buffers[0].new_zeros(len(group.shard_owners) * BLOCK)
-        self._background.run(partial(self._average, group, zeros, out=zeros.clone(), codec=Plain()))
+        self._background.run(partial(self._average, group, zeros, out=zeros.clone(), codec=Cast()))
         self.drop()
 
     @torch.no_grad()
@@ -132,8 +135,8 @@ class Exchange:
         period = self._topology.period
         fragment_index, round_ = choose_part(step, n_parts)
         momentum_round = round_ if moments is None else moments.next_round(step, n_parts, period)
-        group = self._groups[round_ % period]
-        momentum_group = self._groups[momentum_round % period]
+        group = self._round_plans[round_ % period]
+        momentum_group = self._round_plans[momentum_round % period]
 
         if moments is not None and moments.exact:
             self.peers = tuple(range(self._topology.world_size))
@@ -190,6 +193,7 @@ class Exchange:
         if len(x) == 0 or (group.kind == "stay" and not codec.is_stateful):
             return
 
+        # For int8, agree with the peers on a scale per block. Other codecs only allocate the output here.
         compare = partial(self._compare_bounds, group)
         average, scales = codec.agree(x, buffer_index, fragment, self._chunk_size(len(x)), compare, repeats=repeats)
         self._average(group, x, out=average, codec=codec, scales=scales)
@@ -204,7 +208,7 @@ class Exchange:
         if moments.exact:
             self._all_reduce(x, self._topology.weight_of(dist.get_rank()), self._world_group, out=x)
         else:
-            self._average(group, x, out=x, codec=Fractions())
+            self._average(group, x, out=x, codec=AbsmaxInt8())
         self._write_backs.append(partial(moments.write_, x))
 
     def _average(self, group: Group, x: Tensor, *, out: Tensor, codec: Codec, scales: Tensor | None = None) -> None:
@@ -294,13 +298,16 @@ class Exchange:
         pending: deque[PendingChunk] = deque()
         for index, span in enumerate(self._split_into_chunks(len(x))):
             pending.append(post(index, span))
-            if len(pending) > CHUNKS_IN_FLIGHT:
+            if len(pending) == CHUNKS_IN_FLIGHT:
                 finish(pending.popleft())
         while pending:
             finish(pending.popleft())
 
     def _compare_bounds(self, group: Group, bounds: Tensor) -> list[Tensor]:
-        """Return the int8 codec's bounds: the maximum over the ranks that sum without quantizing, then each peer's."""
+        """Exchange the bounds on how much each block has changed, from which int8 derives its scales.
+
+        Return their maximum over the ranks that sum without quantizing, followed by the bounds of each peer.
+        """
         if group.kind in ("two_nodes", "all_reduce"):
             ranks = group.shard_owners if group.kind == "two_nodes" else group.ranks
             dist.all_reduce(bounds, dist.ReduceOp.MAX, group=self._process_groups[ranks])
@@ -357,6 +364,6 @@ def list_collectives(topology: Topology) -> list[tuple[int, ...]]:
 
 
 def _wait(works: list[dist.Work]) -> None:
-    with communicating():
+    with as_network_error():
         for work in works:
             work.wait()  # Exactly once: waiting twice for a gloo send or receive hangs.

@@ -116,14 +116,16 @@ class Replica(nn.Module):
 
         # Usually all ranks have made the same weights from the seed, or have read the same file.
         tensors = [*self._flat, *self.module.buffers()]
-        if not are_equal(tensors):
+        ranks_agree = are_equal(tensors)
+        if not ranks_agree:
             for piece in _pieces(tensors):
                 wait_for_work(dist.broadcast(piece, src=0, async_op=True), piece.device, self._timeout_s)
 
     def _mean_over_workers_(self, tensors: list[Tensor]) -> None:
         """Replace each tensor with its weighted mean over all ranks. A collective."""
         with blame(self.step, self._all_ranks):
-            if are_equal(tensors):  # as before the first step
+            ranks_agree = are_equal(tensors)
+            if ranks_agree:  # as before the first step
                 return
 
             for piece in _pieces(tensors):
@@ -139,7 +141,9 @@ class Replica(nn.Module):
         self._take_turn("mix")
 
         were_written = self.step > 0 and self._count_writes() != self._writes_at_exchange
-        if were_written or self.step % 100 == 0:  # Not in every step: it takes about as long as the rest of mix().
+
+        # Checking the storages costs as much as the rest of mix(), so it normally runs only every 100 steps.
+        if were_written or self.step % 100 == 0:
             self._require_flat_parameters()
         if were_written:
             raise RuntimeError("a parameter was changed after exchange(): call optimizer.step() after mix()")

@@ -12,7 +12,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
-from decent.codes import Fractions
+from decent.codes import AbsmaxInt8
 from decent.modulo import REACH, factor_mixing_matrix, on_grid, plan_modulo
 from decent.topology import BLOCK, Group, Topology, choose_part, count_moment_parts, plan_group
 
@@ -101,7 +101,7 @@ def mix_moments_(workers: Sequence[Sequence[Tensor]], topology: Topology, step: 
     length = x.shape[1]
     padding = -length % (BLOCK * topology.local_world_size)
 
-    codec = Fractions()
+    codec = AbsmaxInt8()
     a, b = _factors(topology, round_, like=x)
     y = a @ pad(x, (0, padding))
     q = torch.stack([codec.decode(codec.encode(row)) for row in y]).to(y)

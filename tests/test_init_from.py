@@ -27,7 +27,7 @@ def test_all_workers_start_with_the_weights_of_transformers(launcher, tmp_path, 
     run = launcher.run(*options, first=first + at_call(1, "run.log.RunLog.timed", count), n=2, code=0)
     received = int((run.log_dir.parent / "rank1.out").read_text()) / (4 * reference.num_parameters())
     assert received > 1 if rank_without_model == 1 else received < 0.1
-    assert any(f"starts with the weights of {tmp_path}/hf" in line for line in run.log)
+    assert any(f"initial weights from {tmp_path}/hf" in line for line in run.log)
     models = [state["model"] for state in saved_states(run) if "model" in state]
     assert len(models) == (2 if backend == "decentdp" else 1)
     for model in models:

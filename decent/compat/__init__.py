@@ -15,16 +15,22 @@ from typing import Any
 
 # For each module, its old names and where they are now. "Class.name" is a method or property.
 OLD_NAMES = {
+    "decent.codes": {
+        "EightBits": "decent.codes:ModuloInt8",
+        "Fractions": "decent.codes:AbsmaxInt8",
+    },
     "decent.decent_dp": {
         "ALIGNMENT": "decent.replica:ALIGNMENT",
         "flatten_parameters": "decent.replica:flatten_parameters",
     },
     "decent.exchange": {
+        "Plain": "decent.codes:Cast",
         "plan_route": "decent.topology:plan_group",
     },
     "decent.ranks.liveness": {
         "connections": "decent.compat.shims:connections",
         "fail_with_link": "decent.compat.shims:fail_with_link",
+        "is_of_a_peer": "decent.ranks.liveness:is_communication_error",
         "wait_for_gpu": "decent.ranks.waiting:wait_for_gpu",
         "Liveness.watch": "decent.compat.shims:watch",
     },
@@ -59,6 +65,9 @@ OLD_NAMES = {
     },
     "decent.run.restart": {
         "translate_exchange": "decent.run.upgrade:translate_exchange",
+    },
+    "decent.run.shares": {
+        "share_out": "decent.run.shares:plan_batches",
     },
     "decent.run.start": {
         "Run": "decent.compat.shims:Run",

@@ -91,7 +91,7 @@ def wait_for_work(work: dist.Work | None, device: torch.device | None = None, ti
         return work.is_completed()
 
     wait_until(poll)
-    with communicating():
+    with as_network_error():
         work.wait()
 
 
@@ -128,7 +128,7 @@ def fulfill(future: futures.Future[T], function: Callable[[], T]) -> None:
 
 
 @contextmanager
-def communicating() -> Generator[None]:
+def as_network_error() -> Generator[None]:
     """Give the errors of a block that only communicates a type of their own. gloo raises plain RuntimeErrors."""
     try:
         yield

@@ -10,7 +10,7 @@ from pathlib import Path
 from loguru import logger
 
 from decent.errors import NonFiniteLoss
-from decent.ranks.liveness import Liveness, is_of_a_peer
+from decent.ranks.liveness import Liveness, is_communication_error
 from decent.ranks.stop import StopRequest
 from decent.ranks.world import World
 from decent.run import Config, summary
@@ -33,7 +33,7 @@ class Run:
     workers_per_node: int  # If the nodes differ in size, this is 1, and every worker counts as a node.
     stop: StopRequest
     liveness: Liveness
-    batch_plan: BatchPlan = field(default_factory=BatchPlan)  # shares.share_out fills it in.
+    batch_plan: BatchPlan = field(default_factory=BatchPlan)  # shares.plan_batches fills it in.
 
     def open(self, gpt: LanguageModel, dataset: Dataset) -> RunLog:
         """Create or reopen the run directory, and return the run's log. This also loads cfg.init_from into gpt.
@@ -80,7 +80,7 @@ class Run:
                 yield
         except Exception as error:
             # This rank's loss would be the next to diverge, so its state must not become an emergency checkpoint.
-            if is_of_a_peer(error) and self.liveness.peer_loss_is_not_finite():
+            if is_communication_error(error) and self.liveness.peer_loss_is_not_finite():
                 raise NonFiniteLoss(self.liveness.ended()) from None
             raise
 

@@ -73,7 +73,7 @@ def divide(n: int, seconds: Sequence[float]) -> tuple[int, ...]:
     return tuple(shares)
 
 
-def share_out(
+def plan_batches(
     run: Run,
     model: Backend,
     dataset: Dataset,

@@ -44,7 +44,7 @@ def test_exchange_of_the_largest_gpt2_fits_into_the_queue_of_a_gpu(monkeypatch, 
         with FakeTensorMode(), Count() as count:
             x = torch.empty(1_558_000_000 // (nodes * local * exchange.BLOCK) * nodes * local * exchange.BLOCK)
             one = exchange.Exchange(build_topology(name, nodes * local, local), [x], comm_dtype=torch.int8)
-            for step in range(len(one._groups)):
+            for step in range(len(one._round_plans)):
                 count.n_kernels = 0
                 one.start(step)
                 one.drop()

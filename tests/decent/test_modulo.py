@@ -6,7 +6,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decent import build_topology
-from decent.codes import Fractions
+from decent.codes import AbsmaxInt8
 from decent.modulo import REACH, factor_mixing_matrix, on_grid, plan_modulo
 from decent.simulate import mixing
 from decent.topology import BLOCK, TOPOLOGIES
@@ -94,7 +94,7 @@ def test_codes_recover_the_exact_difference_of_grid_points():
 
 @given(st.integers(0, 2**32), st.sampled_from([1e-12, 1e-3, 1e6]))
 def test_momentum_quantization_error_is_relative_to_the_group_maximum(seed, size):
-    x, code = size * torch.randn(BLOCK, generator=torch.Generator().manual_seed(seed)), Fractions()
+    x, code = size * torch.randn(BLOCK, generator=torch.Generator().manual_seed(seed)), AbsmaxInt8()
     x[:128] = 0
     sent = code.encode(x)
     assert sent.nbytes <= 1.02 * len(x)

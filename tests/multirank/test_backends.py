@@ -88,7 +88,7 @@ def test_backend_keeps_the_contract(launcher, name):
 @in_workers(3)
 def test_ddp_backend_rounds_like_torchs_ddp():
     """With three ranks, dividing by 3 and multiplying by 1/3 differ."""
-    ours = AllReduceDP(nn.Linear(512, 512, bias=False), CPU)
+    ours = AllReduceDP(nn.Linear(512, 512, bias=False), CPU, comm_dtype=torch.float32)
     reference = nn.parallel.DistributedDataParallel(copy.deepcopy(ours.module))
     for model in (ours, reference):
         backward(model, step=0)
@@ -96,7 +96,9 @@ def test_ddp_backend_rounds_like_torchs_ddp():
 
 
 @in_workers(1)
-def test_diloco_refuses_what_it_cannot_do():
+def test_backends_refuse_what_they_cannot_do():
+    with pytest.raises(ValueError, match=r"DDP cannot send torch\.int8"):
+        AllReduceDP(nn.Linear(2, 2), CPU, comm_dtype=torch.int8)
     with pytest.raises(ValueError, match=r"DiLoCo cannot send torch\.bfloat16"):
         DiLoCo(nn.Linear(2, 2), comm_dtype=torch.bfloat16)
     assert not hasattr(DiLoCo(nn.Linear(2, 2)), "average_also")
