@@ -99,7 +99,7 @@ class Exchange:
             # gloo matches calls by their order, so the thread cannot share a group with the rest of the program.
             self._background = background.Thread()
             self._world_group = new_group(device, timeout_s)
-            close_at_end(self._close)
+        close_at_end(self._close)
 
         self._process_groups = {
             ranks: self._world_group if len(ranks) == topology.world_size else new_group(device, timeout_s, ranks)
@@ -177,7 +177,7 @@ class Exchange:
         self._write_backs = []
 
     def _close(self) -> None:
-        """Release gloo's process groups once the exchange in flight has ended. Its averages stay available."""
+        """Release the process groups once the exchange in flight has ended. Its averages stay available."""
         with suppress(Exception):  # Either mix() has raised it already, or nobody needs the result.
             self.wait()
         self._world_group = None

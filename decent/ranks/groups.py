@@ -95,12 +95,14 @@ def close_groups() -> None:
         if close is not None:
             close()
 
-    if waits_are_aborted():  # A rank was lost when this one no longer needed it.
+    # A rank may have been lost when this one no longer needed it. NCCL's shutdown would then wait for it forever.
+    if waits_are_aborted():
         abandon_groups()
+    if not (waits_are_aborted() and dist.get_backend() == "nccl"):
+        dist.destroy_process_group()
 
     cpu_group = None
     _gloo_sockets.clear()
-    dist.destroy_process_group()
 
 
 def disconnect_groups() -> None:

@@ -132,7 +132,7 @@ def as_network_error() -> Generator[None]:
     """Give the errors of a block that only communicates a type of their own. gloo raises plain RuntimeErrors."""
     try:
         yield
-    except (dist.DistError, PeerError):
+    except (dist.DistError, PeerError, torch.OutOfMemoryError):
         raise
     except RuntimeError as error:
         raise dist.DistNetworkError(first_line(error)) from error

@@ -1,5 +1,6 @@
-"""Values survive being sent to other ranks, and a peer cannot make a rank instantiate anything."""
+"""Values survive being sent to other ranks, and a peer cannot make a rank run code."""
 
+import json
 from dataclasses import dataclass
 
 import numpy as np
@@ -8,7 +9,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.ranks.messages import MessageCodec
+from decent.ranks.messages import decode, encode
 from tests.checkpoints import assert_equal
 
 KEYS = st.none() | st.booleans() | st.integers() | st.floats(allow_nan=False) | st.text() | st.binary()
@@ -25,8 +26,7 @@ class Record:
 
 
 def round_trip(value):
-    codec = MessageCodec()
-    return codec.decode(codec.encode(value))
+    return decode(encode(value))
 
 
 @given(VALUES)
@@ -47,11 +47,18 @@ def test_tensors_and_arrays_keep_dtype_and_shape(dtype, shape):
     assert type(round_trip(array.sum())) is np.float64
 
 
-def test_class_that_only_the_peer_has_sent_is_not_instantiated():
-    with pytest.raises(TypeError, match=r"another rank sent a .*Record"):
-        MessageCodec().decode(MessageCodec().encode(Record(1)))
+@pytest.mark.parametrize(("module", "name"), [("builtins", "print"), ("pathlib", "Path"), ("not_imported", "Record")])
+def test_message_can_name_only_a_record_class(module, name):
+    with pytest.raises(TypeError, match="which is not a dataclass or named tuple here"):
+        decode(json.dumps({"record": [module, name, ["argument"]]}).encode())
+
+
+def test_constructor_of_a_record_is_not_called(monkeypatch):
+    message = encode(Record(1))
+    monkeypatch.setattr(Record, "__init__", None)
+    assert decode(message).value == 1
 
 
 def test_object_that_would_need_a_pickle_is_refused():
     with pytest.raises(TypeError, match="a function cannot be sent to other ranks"):
-        MessageCodec().encode(round_trip)
+        encode(round_trip)

@@ -37,7 +37,7 @@ def start(kept, **train):
     """Return the micro-batch size of the first of two GPUs, which share 60 sequences."""
     cfg = Config(train=TrainConfig(global_batch_size=60, **train))
     run = Run(cfg, World(0, 2, 0, 1, torch.device("cuda")), 1, None, None)
-    return shares.plan_batches(run, MagicMock(island_size=1), None, None, kept).batch_plan.micro_batch_size
+    return shares.plan_batches(run, MagicMock(island_size=1, step=1), None, None, kept).batch_plan.micro_batch_size
 
 
 @pytest.mark.parametrize(("estimate", "tried", "found"), [(90, [30, 15], 15), (14, [10], 10), (0, [], 1)])
@@ -75,6 +75,8 @@ def test_saved_size_is_lowered_if_memory_has_been_taken(monkeypatch):
     start(kept)
     gpu.capacity = 12
     assert start(kept) == 10
+    gpu.capacity = 25
+    assert start(kept) == 15
 
 
 def test_search_that_runs_out_of_memory_leaves_the_verdict_to_the_run(monkeypatch):

@@ -1,0 +1,47 @@
+"""Failures that could be pinned on the wrong rank, or answered with the wrong checkpoint."""
+
+import pytest
+
+from tests.checkpoints import run_in
+from tests.test_resume import SAVING, at_call, is_rank
+
+pytestmark = pytest.mark.fault
+
+OWN_LOOP = """
+import time, torch, torch.distributed as dist
+from decent import World
+
+world = World.from_env()
+with world.connected(timeout_s=60):
+    group = dist.new_group()
+    world.barrier()
+    if world.rank == 0:
+        world.barrier()
+    elif world.rank == 1:
+        dist.all_reduce(torch.zeros(1), group=group, async_op=True).wait()
+    else:
+        time.sleep(0.5)
+        raise ValueError("a bug")
+"""
+
+
+def test_rank_in_a_direct_collective_is_not_blamed_for_another_ranks_bug(launcher, tmp_path):
+    (tmp_path / "own.py").write_text(OWN_LOOP)
+    run = launcher.run(n=3, train_py=tmp_path / "own.py", code=1)
+    for errors in run.errors[:2]:
+        assert errors.endswith("PeerError: rank 2 failed: a bug\n")
+
+
+def test_error_on_all_ranks_keeps_a_traceback(launcher):
+    run = launcher.run(n=2, first=at_call(3, "DecentDP.mix", "raise RuntimeError('a bug')"), code=1)
+    assert "RuntimeError: a bug" in "".join(run.errors)
+
+
+def test_checkpoint_that_a_run_started_from_beats_an_early_emergency_checkpoint(launcher, tmp_path):
+    source = launcher.run(*SAVING, n=2, code=0).dir / "checkpoint/step-000000005"
+    kill = at_call(3, "DecentDP.mix", "os._exit(137)", when=is_rank(1))
+    run_in(tmp_path, launcher, f"checkpoint={source}", n=2, first=kill)
+    assert list(tmp_path.glob("run/checkpoint/*-left"))
+
+    resumed = run_in(tmp_path, launcher, f"checkpoint={source}", n=2, code=0)
+    assert f"Resumed from {source}: step 5" in resumed.errors[0]
