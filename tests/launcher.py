@@ -1,7 +1,7 @@
-"""Starts train.py for the tests, in folders of their own beside one small corpus.
+"""Launches train.py for the tests, each run in its own working directory, on one small corpus.
 
-Most runs fork from a server that has imported torch and wandb once (0.3 s instead of 3 s each). A run that starts as
-`python train.py`, or under torchrun, must give the same.
+Most runs fork from a server that has already imported torch and wandb (fork_server.py), which takes 0.3 s instead of
+3 s. `Launcher.start` uses fresh processes instead, as a user would.
 """
 
 import functools
@@ -23,12 +23,22 @@ from typing import Any
 import numpy as np
 import torch.distributed as dist
 
+from tests.fork_server import Worker
+
 ROOT = Path(__file__).resolve().parents[1]
 TRAIN_PY = ROOT / "train.py"
-VOCAB_SIZE, CONTEXT_LENGTH, BATCH_SIZE, EVAL_STEPS = 300, 16, 8, 2
-STILL = ("train.lr_schedule.lr=0", "train.lr_schedule.eta_min=0")  # the parameters stay where they start
-TWO_WORKERS = ("--standalone", "--nproc_per_node=2")  # options of torchrun
-ALIKE = {"step", "tokens", "val_loss", "train_loss", "lr", "consensus_distance"}  # in equal runs
+
+VOCAB_SIZE = 300
+CONTEXT_LENGTH = 16
+BATCH_SIZE = 8
+EVAL_STEPS = 2
+
+STILL = ("train.lr_schedule.lr=0", "train.lr_schedule.eta_min=0")  # These overrides freeze the parameters.
+TWO_WORKERS = ("--standalone", "--nproc_per_node=2")  # torchrun options
+DETERMINISTIC_METRICS = {"step", "tokens", "val_loss", "train_loss", "lr", "consensus_distance"}
+
+# Workers must not inherit these from a cluster, a torchrun or a W&B login around the tests.
+OUTER_VARIABLES = re.compile(r"WANDB|SLURM|TORCHELASTIC|MASTER_|(LOCAL_|GROUP_)?(RANK|WORLD_SIZE)")
 
 CONFIG = f"""
 log_dir = "./log"
@@ -58,63 +68,20 @@ n_embd = 16
 vocab_size = {VOCAB_SIZE}
 """
 
-SERVER = """
-import atexit, gc, json, os, runpy, signal, sys, traceback, weakref
-
-code, sys.path[0] = 0, os.getcwd()  # workers find this checkout from any folder
-
-@atexit.register
-def leave():  # called last, since it was registered first
-    sys.stderr.flush()
-    os._exit(code)  # tearing down all that was imported takes five times as long as a run
-
-import loguru, numpy, pydantic, pytest, torch.distributed, torch.nn.parallel, tqdm, wandb
-import torch._dynamo  # the first step of any optimizer imports it
-import config, data.loader, decent.run.start, model, optim
-
-for library in weakref.finalize._registry:
-    library.atexit = False  # or torch would take its operators out of its tables: a third of a worker's time
-gc.freeze()  # else the first collection in each worker copies all of this: a third of its time
-for line in sys.stdin:
-    timeout_s, workers = json.loads(line)
-    pids = []
-    for argv, env, cwd, output, first in workers:
-        if pid := os.fork():
-            pids.append(pid)
-            continue
-        signal.alarm(timeout_s)
-        os.environ.clear()
-        os.environ.update(env)
-        os.chdir(cwd)
-        for fd, path in enumerate([os.devnull, output + ".out", output + ".err"]):
-            os.dup2(os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC), fd)
-        sys.argv = argv
-        sys.path.insert(0, os.path.dirname(os.path.realpath(argv[0])))
-        try:
-            exec(first)
-            runpy.run_path(argv[0], run_name="__main__")
-        except SystemExit as end:
-            code = end.code
-        except BaseException:
-            traceback.print_exc()
-            code = 1
-        sys.exit()
-    print(json.dumps([os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) for pid in pids]), flush=True)
-"""
-
 
 @dataclass(frozen=True)
 class Run:
-    """Exit codes (-14 means killed, because it hung) and stderr of n workers by rank, and their log_dir."""
+    """The outcome of a run."""
 
-    codes: list[int]
-    errors: list[str]
+    codes: list[int]  # The exit code of each rank. -14 (SIGALRM) means that it hung and was killed.
+    errors: list[str]  # The stderr of each rank.
     log_dir: Path
 
     @property
     def dir(self) -> Path:
-        [folder] = self.log_dir.iterdir()
-        return folder
+        """The run directory, which must be the only entry of log_dir."""
+        [run_dir] = self.log_dir.iterdir()
+        return run_dir
 
     @property
     def log(self) -> list[str]:
@@ -122,41 +89,43 @@ class Run:
 
     @property
     def metrics(self) -> list[dict[str, Any]]:
-        return [json.loads(line) for line in (self.dir / "metrics.jsonl").read_text().splitlines()]
+        lines = (self.dir / "metrics.jsonl").read_text().splitlines()
+        return [json.loads(line) for line in lines]
 
     @property
     def losses(self) -> list[tuple[float, float]]:
+        """The validation loss and the training loss of each evaluation."""
         return [(metrics["val_loss"], metrics["train_loss"]) for metrics in self.metrics]
 
 
 class Launcher:
-    """Starts train.py in folders of their own, each the working directory of one run, beside one small corpus."""
+    """Runs train.py with a tiny configuration and corpus, both of which it writes to `folder`."""
 
     def __init__(self, folder: Path, server: "subprocess.Popen[str]") -> None:
-        self.folder, self.server = folder, server
-        # A successful run that only those read who compare with it: the same one for the same arguments.
-        self.compare_with = functools.cache(functools.partial(self.run, code=0))
+        self.folder = folder
+        self.server = server
+
         self.config = folder / "small.toml"
         self.config.write_text(CONFIG)
         self.corpus = folder / "sotu"
-        self.corpus.mkdir()
-        rng = np.random.default_rng(0)
-        for split, n_tokens in (("train", 4000), ("val", 1000)):  # skewed, so that there is something to learn
-            ids = rng.zipf(1.5, n_tokens).clip(1, VOCAB_SIZE) - 1
-            ids.astype("<u2").tofile(self.corpus / f"{split}.bin")
+        _write_corpus(self.corpus)
+
+        # Returns a successful reference run. Tests with the same arguments share it, so they must not modify it.
+        self.compare_with = functools.cache(functools.partial(self.run, code=0))
 
     def place(self) -> Path:
-        """Make the working directory of a run."""
+        """Create a working directory for a run."""
         return Path(tempfile.mkdtemp(dir=self.folder))
 
     def arguments(self, config: Path | None, overrides: tuple[str, ...], train_py: Path = TRAIN_PY) -> list[str]:
+        """Return the argv of a worker. A config of None selects the tiny one."""
         return [str(train_py), str(config or self.config), f"data_dir={self.corpus}", *overrides]
 
     def environment(self, place: Path, env: dict[str, str] | None) -> dict[str, str]:
-        """Return our environment without the variables of a cluster, a torchrun or a login around these tests."""
-        foreign = re.compile(r"WANDB|SLURM|TORCHELASTIC|MASTER_|(LOCAL_|GROUP_)?(RANK|WORLD_SIZE)")
-        ours = {key: value for key, value in os.environ.items() if not foreign.match(key)}
-        return {**ours, "HOME": str(place), "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": "", **(env or {})}
+        """Return an isolated, CPU-only environment for a run in `place`, updated with `env`."""
+        inherited = {key: value for key, value in os.environ.items() if not OUTER_VARIABLES.match(key)}
+        isolation = {"HOME": str(place), "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
+        return inherited | isolation | (env or {})
 
     def run(
         self,
@@ -172,81 +141,142 @@ class Launcher:
         timeout_s: int = 60,
         code: int | None = None,
     ) -> Run:
-        """Run n workers, which all must end with this exit code; None allows any.
+        """Fork n workers from the server, and wait for them to exit.
 
-        last_rank: more overrides, of the last rank; log_dirs: one for each node; first: Python that each worker runs
-        before train.py.
+        Args:
+            nodes: The number of simulated nodes over which the workers are spread evenly.
+            last_rank: Additional overrides for the last rank only.
+            log_dirs: One log_dir per node, to simulate node-local storage.
+            first: Python code that each worker runs before the script. See `Worker` for the names that it can use.
+            train_py: The script to run.
+            code: The exit code that every worker must have. None accepts any.
         """
         place = self.place()
-        store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)  # as torchrun does
+
+        # Like torchrun's agent, the launcher hosts the rendezvous store.
+        store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+
         workers = []
         for rank in range(n):
-            variables = self.environment(place, env)
+            worker_env = self.environment(place, env)
             if n > 1:
-                variables |= {"RANK": str(rank), "WORLD_SIZE": str(n), "LOCAL_RANK": str(rank % (n // nodes))}
-                variables |= {"LOCAL_WORLD_SIZE": str(n // nodes), "MASTER_ADDR": "127.0.0.1"}
-                variables |= {"MASTER_PORT": str(store.port), "TORCHELASTIC_USE_AGENT_STORE": "True"}
-                variables |= {"TORCHELASTIC_RESTART_COUNT": "0", "NCCL_HOSTID": f"host{rank // (n // nodes)}"}
-            own = [f"log_dir={folder}" for folder in log_dirs[rank * nodes // n :][:1]]
-            argv = self.arguments(config, (*overrides, *own, *(last_rank if rank == n - 1 else ())), train_py)
-            workers.append([argv, variables, str(place), str(place / f"rank{rank}"), first])
-        assert self.server.stdin and self.server.stdout  # noqa: PT018
+                worker_env |= _torchrun_variables(rank, world_size=n, local_world_size=n // nodes, port=store.port)
+
+            worker_overrides = overrides
+            if log_dirs:
+                node = rank * nodes // n
+                worker_overrides += (f"log_dir={log_dirs[node]}",)
+            if rank == n - 1:
+                worker_overrides += tuple(last_rank)
+
+            argv = self.arguments(config, worker_overrides, train_py)
+            output_prefix = str(place / f"rank{rank}")
+            workers.append(Worker(argv, worker_env, cwd=str(place), output_prefix=output_prefix, first=first))
+
+        codes = self._fork_and_wait(workers, timeout_s)
+        errors = [(place / f"rank{rank}.err").read_text() for rank in range(n)]
+        if code is not None:
+            assert codes == [code] * n, errors
+        return Run(codes, errors, place / "log")
+
+    def _fork_and_wait(self, workers: list[Worker], timeout_s: int) -> list[int]:
+        """Send a request to the fork server, and return the workers' exit codes."""
+        assert self.server.stdin is not None
+        assert self.server.stdout is not None
+
         self.server.stdin.write(json.dumps([timeout_s, workers]) + "\n")
         self.server.stdin.flush()
-        assert select.select([self.server.stdout], [], [], timeout_s + 20)[0], "the server of the workers hangs"
-        codes = json.loads(self.server.stdout.readline())
-        errors = [(place / f"rank{rank}.err").read_text() for rank in range(n)]
-        assert code is None or codes == [code] * n, errors
-        return Run(codes, errors, place / "log")
+
+        readable, _, _ = select.select([self.server.stdout], [], [], timeout_s + 20)
+        assert readable, "the fork server does not respond"
+        return json.loads(self.server.stdout.readline())
 
     def start(
         self, place: Path, *overrides: str, torchrun: tuple[str, ...] = (), first: str = "", **env: str
     ) -> "subprocess.Popen[str]":
-        """Start a run of place/log in fresh processes: by torchrun with these options, or as `python train.py`."""
-        program, *arguments = self.arguments(None, overrides)
+        """Start a run in fresh processes, under torchrun if its options are given. Pass the result to `finish`."""
+        script, *arguments = self.arguments(None, overrides)
+
         if first:
-            path, run = f"sys.path.insert(0, {str(ROOT)!r})", f"runpy.run_path({program!r}, run_name='__main__')"
-            program = str(place / "worker.py")
-            Path(program).write_text(f"import runpy, sys\n{path}\n{first}\n{run}\n")
-        launcher = ["-m", "torch.distributed.run", *torchrun] if torchrun else []
-        with open(place / "err", "a") as err:
-            command = [sys.executable, *launcher, program, *arguments]
-            return subprocess.Popen(command, cwd=place, env=self.environment(place, env), stderr=err, text=True)
+            lines = [
+                "import runpy, sys",
+                f"sys.path.insert(0, {str(ROOT)!r})",
+                first,
+                f"runpy.run_path({script!r}, run_name='__main__')",
+            ]
+            wrapper = place / "worker.py"
+            wrapper.write_text("\n".join(lines) + "\n")
+            script = str(wrapper)
+
+        command = [sys.executable]
+        if torchrun:
+            command += ["-m", "torch.distributed.run", *torchrun]
+        command += [script, *arguments]
+
+        with open(place / "err", "a") as stderr:
+            return subprocess.Popen(command, cwd=place, env=self.environment(place, env), stderr=stderr, text=True)
+
+
+def _write_corpus(directory: Path) -> None:
+    """Write random tokens from a skewed distribution, so that a model has something to learn."""
+    directory.mkdir()
+    rng = np.random.default_rng(0)
+    for split, n_tokens in (("train", 4000), ("val", 1000)):
+        token_ids = rng.zipf(1.5, n_tokens).clip(1, VOCAB_SIZE) - 1
+        token_ids.astype("<u2").tofile(directory / f"{split}.bin")
+
+
+def _torchrun_variables(rank: int, *, world_size: int, local_world_size: int, port: int) -> dict[str, str]:
+    """Return the environment variables that torchrun would set for a rank."""
+    node, local_rank = divmod(rank, local_world_size)
+    return {
+        "RANK": str(rank),
+        "WORLD_SIZE": str(world_size),
+        "LOCAL_RANK": str(local_rank),
+        "LOCAL_WORLD_SIZE": str(local_world_size),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+        "TORCHELASTIC_RESTART_COUNT": "0",
+        "NCCL_HOSTID": f"host{node}",  # This makes NCCL treat each simulated node as a separate host.
+    }
 
 
 def finish(place: Path, *processes: "subprocess.Popen[str]") -> Run:
-    """Wait for the processes that were started in a place."""
+    """Wait for processes that `Launcher.start` started in `place`. The result has their combined stderr."""
     try:
         codes = [process.wait(270) for process in processes]
     finally:
         for process in processes:
-            process.terminate()  # torchrun ends its workers too
+            process.terminate()  # torchrun forwards the signal to its workers.
             process.wait()
     return Run(codes, [(place / "err").read_text()], place / "log")
 
 
-def copy_checkout(folder: Path) -> None:
-    """Copy what git knows of this repository to a new folder."""
-    for name in subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True).stdout.splitlines():
-        (folder / name).parent.mkdir(parents=True, exist_ok=True)
-        shutil.copy(ROOT / name, folder / name)
+def copy_checkout(destination: Path) -> None:
+    """Copy the files that git tracks to a new directory."""
+    tracked = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True)
+    for name in tracked.stdout.splitlines():
+        (destination / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, destination / name)
 
 
 def free_port() -> int:
-    """Return a free port below those that the system gives out, so that no other connection gets it by chance."""
-    ports = range(21_000 + os.getpid() % 5000, 32_768)
+    """Return a free port below the ephemeral range, so that no other connection takes it by chance."""
+    candidates = range(21_000 + os.getpid() % 5000, 32_768)
     with socket.socket() as probe:
-        return next(port for port in ports if probe.connect_ex(("localhost", port)))
+        return next(port for port in candidates if probe.connect_ex(("localhost", port)) != 0)
 
 
 def wait_until(condition: Callable[[], object], timeout_s: float = 60) -> None:
+    """Poll until the condition is true, and fail the test after the timeout."""
     deadline_s = time.monotonic() + timeout_s
     while not condition():
-        assert time.monotonic() < deadline_s, "it did not come to that"
+        assert time.monotonic() < deadline_s, f"the condition is still false after {timeout_s} s"
         time.sleep(0.01)
 
 
 def timeless(run: Run, *, code: int = 0) -> list[dict[str, Any]]:
-    """Return the metrics that do not depend on the clock, of a run that ended with this exit code."""
+    """Check the exit code of every rank, and return the metrics that do not depend on timing."""
     assert run.codes == [code] * len(run.codes), run.errors
-    return [{key: value for key, value in m.items() if key in ALIKE} for m in run.metrics]
+    return [{key: value for key, value in record.items() if key in DETERMINISTIC_METRICS} for record in run.metrics]

@@ -1,6 +1,6 @@
-"""Runs a function in n real workers, with gloo or on GPUs with NCCL, and returns what each returned.
+"""Runs a function in n real workers, with gloo on CPUs or NCCL on GPUs, and collects the results.
 
-This file is also the program of each worker, which forks from the launcher's server: a run of eight takes a second.
+This file is also the script that each worker runs. Workers fork from the launcher's server, so eight take a second.
 """
 
 import os
@@ -17,43 +17,60 @@ from decent.ranks.sockets import open_sockets
 
 
 def run_workers(launcher, n, function, *args, local_world_size=None, env=None):
-    """Return [function(*args) of rank 0, 1, ...], each called in a process of its own with a process group.
+    """Call function(*args) in n processes that form a process group, and return the results by rank.
 
-    `function` is found by its name in its module; arguments and results are pickled. env is added to the environment.
+    The function, its arguments and its results must be picklable. `env` is added to the workers' environment.
     """
-    call, nodes = launcher.place() / "call", n // (local_world_size or n)
-    call.write_bytes(pickle.dumps((function, args)))
-    options = {"env": env, "train_py": Path(__file__), "timeout_s": 90, "code": 0}
-    launcher.run(str(call), n=n, nodes=nodes, **options)
-    return [pickle.loads(Path(f"{call}{rank}").read_bytes()) for rank in range(n)]
+    call_file = launcher.place() / "call"
+    call_file.write_bytes(pickle.dumps((function, args)))
+
+    nodes = n // (local_world_size or n)
+    launcher.run(str(call_file), n=n, nodes=nodes, env=env, train_py=Path(__file__), timeout_s=90, code=0)
+
+    return [pickle.loads(_result_file(call_file, rank).read_bytes()) for rank in range(n)]
+
+
+def _result_file(call_file, rank):
+    return call_file.with_name(f"result{rank}")
 
 
 def in_workers(n, local_world_size=None):
-    """Let each of n workers run a test, which has no arguments. It passes if it does on all of them."""
+    """Decorate a test without arguments so that it runs in n workers. It passes if it passes in all of them."""
 
     def decorate(body):
         def test(launcher):
             run_workers(launcher, n, body, local_world_size=local_world_size)
 
-        test.body, body.__qualname__ = body, f"{body.__name__}.body"  # where pickle finds it
+        # The wrapper takes over the body's name in its module, so tell pickle where to find the body.
+        test.body = body
+        body.__qualname__ = f"{body.__name__}.body"
         return test
 
     return decorate
 
 
 def bytes_received():
-    """Return how many bytes have arrived at this process's TCP connections."""
+    """Return the number of bytes that this process's open TCP connections have received."""
     total = 0
     for fd in open_sockets():
-        with socket.socket(fileno=os.dup(fd)) as connection, suppress(OSError):  # another kind
+        with socket.socket(fileno=os.dup(fd)) as connection, suppress(OSError):  # The socket may not be TCP.
             info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 136)
             total += int.from_bytes(info[128:], sys.byteorder)  # tcpi_bytes_received
     return total
 
 
-if __name__ == "__main__":
-    path, world = Path(sys.argv[-1]), World.from_env()
-    function, args = pickle.loads(path.read_bytes())
+def main():
+    call_file = Path(sys.argv[-1])
+    world = World.from_env()
+    function, args = pickle.loads(call_file.read_bytes())
+
     with world.connected():
-        Path(f"{path}{world.rank}").write_bytes(pickle.dumps(function(*args)))
-        dist.barrier()  # nobody leaves while others still talk to it
+        result = function(*args)
+        _result_file(call_file, world.rank).write_bytes(pickle.dumps(result))
+
+        # No rank may exit while others still communicate with it.
+        dist.barrier()
+
+
+if __name__ == "__main__":
+    main()

@@ -1,14 +1,14 @@
 #!/usr/bin/env bash
 # Run by cluster.py inside a lab: configures SLURM for N nodes, and starts munged, which its daemons need.
 #   slurm.sh N
-# All files are in a file system of the lab's own, in SLURM's default place.
+# All files go to SLURM's default directory, on a tmpfs that only the lab sees.
 set -e
 mkdir -p /etc/slurm
 mount -t tmpfs -o mode=755 slurm /etc/slurm
 cd /etc/slurm
 mkdir controller log spool
 
-# Only device files make SLURM set CUDA_VISIBLE_DEVICES: copies of /dev/null.
+# SLURM sets CUDA_VISIBLE_DEVICES only for GPUs with device files, so create copies of /dev/null.
 for i in 0 1 2 3; do mknod "nvidia$i" c 1 3; done
 cat >gres.conf <<EOF
 AutoDetect=off
