@@ -23,13 +23,13 @@ def run_cell(code, *overrides):
 
 
 def press_stop():
-    """Interrupt the notebook, but not its child, when the run has begun."""
+    """Interrupt the notebook, but not its child process, once training has started."""
     while not Path("log/a/metrics.jsonl").exists():
         time.sleep(0.1)
     os.kill(os.getpid(), signal.SIGINT)
 
 
-def test_notebook_lives_on_after_each_end_of_a_run(launcher):
+def test_notebook_survives_every_way_that_a_run_can_end(launcher):
     run = launcher.run(train_py=Path(__file__), timeout_s=120, code=0)
     assert sum("Resumed from" in line for line in run.log) == 1
     assert run.metrics[-1]["step"] >= 5

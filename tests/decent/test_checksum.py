@@ -1,4 +1,4 @@
-"""Checksums of tensors, which decide whether workers are equal."""
+"""Tensor checksums, which decide whether workers hold identical parameters."""
 
 import torch
 from hypothesis import given
@@ -13,15 +13,15 @@ DTYPES = [torch.float32, torch.float64, torch.bfloat16, torch.bool]
 def test_any_difference_changes_the_checksum(dtype, size, data):
     """So does the order of the tensors."""
     x = torch.arange(size).remainder(251).to(dtype)
-    places = data.draw(st.lists(st.integers(0, size - 1), min_size=1, max_size=9, unique=True))
+    indices = data.draw(st.lists(st.integers(0, size - 1), min_size=1, max_size=9, unique=True))
     y = x.clone()
-    y[places] = y[places].logical_not() if dtype == torch.bool else -1 - y[places]
+    y[indices] = y[indices].logical_not() if dtype == torch.bool else -1 - y[indices]
     assert checksum([x, x[:1]]) == checksum([x.clone(), x[:1]])
     assert checksum([x, x[:1]]) != checksum([y, x[:1]])
     assert checksum([x, y]) != checksum([y, x])
 
 
-def test_checksum_depends_on_the_place_of_a_number():
-    places = range(0, 2 * CHUNK, 1001)
-    sums = {checksum([torch.zeros(2 * CHUNK).index_fill(0, torch.tensor(i), 1)]) for i in places}
-    assert len(sums) == len(places)
+def test_checksum_depends_on_the_position_of_a_value():
+    indices = range(0, 2 * CHUNK, 1001)
+    sums = {checksum([torch.zeros(2 * CHUNK).index_fill(0, torch.tensor(i), 1)]) for i in indices}
+    assert len(sums) == len(indices)

@@ -1,21 +1,21 @@
-"""Kernels that an exchange queues on a GPU, counted without one."""
+"""Counts the kernels that an exchange would queue on a GPU, using fake tensors."""
 
 import re
 
 import pytest
 import torch
 import torch.distributed as dist
-import torch.distributed._tools.fake_collectives  # of tensors without values
+import torch.distributed._tools.fake_collectives  # for fake tensors
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from decent import background, build_topology, exchange
 
-NO_KERNEL = r"prim|profiler|empty|recv"  # NCCL receives and sends in one
+NO_KERNEL = r"prim|profiler|empty|recv"  # NCCL fuses a receive and a send into one kernel.
 
 
-class Count(TorchDispatchMode):
+class KernelCounter(TorchDispatchMode):
     n_kernels = 0
 
     def __torch_dispatch__(self, func, types, args=(), kwargs=None):
@@ -23,7 +23,7 @@ class Count(TorchDispatchMode):
         return func(*args, **(kwargs or {}))
 
 
-class Now:
+class InlineThread:
     """Runs an exchange in this thread."""
 
     def run(self, function):
@@ -34,20 +34,20 @@ class Now:
 
 
 @pytest.mark.parametrize(("name", "nodes", "local"), [("exp", 6, 1), ("alternating-exp-ring", 2, 4)])
-def test_exchange_of_the_largest_gpt2_fits_into_the_queue_of_a_gpu(monkeypatch, name, nodes, local):
-    """It holds about 1,000 kernels. With more, the next forward pass would wait."""
+def test_exchange_of_the_largest_gpt2_fits_in_the_kernel_queue(monkeypatch, name, nodes, local):
+    """The queue holds about 1,000 kernels. With more, the next forward pass would have to wait."""
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=nodes * local)
     monkeypatch.setattr(dist, "get_backend", lambda: "nccl")
-    monkeypatch.setattr(background, "Thread", Now)
+    monkeypatch.setattr(background, "Thread", InlineThread)
     monkeypatch.setattr(exchange, "new_group", lambda device, timeout_s, ranks=None: dist.new_group(ranks))
     try:
-        with FakeTensorMode(), Count() as count:
+        with FakeTensorMode(), KernelCounter() as counter:
             x = torch.empty(1_558_000_000 // (nodes * local * exchange.BLOCK) * nodes * local * exchange.BLOCK)
-            one = exchange.Exchange(build_topology(name, nodes * local, local), [x], comm_dtype=torch.int8)
-            for step in range(len(one._round_plans)):
-                count.n_kernels = 0
-                one.start(step)
-                one.drop()
-                assert 100 < count.n_kernels < 900
+            gossip = exchange.Exchange(build_topology(name, nodes * local, local), [x], comm_dtype=torch.int8)
+            for step in range(len(gossip._round_plans)):
+                counter.n_kernels = 0
+                gossip.start(step)
+                gossip.drop()
+                assert 100 < counter.n_kernels < 900
     finally:
         dist.destroy_process_group()

@@ -58,7 +58,7 @@ def check_contract(name):
     plain, evaluated, resumed = (BACKENDS[name](make_module(seed=rank)) for _ in range(3))
     assert torch.equal(plain.module.weight, make_module(seed=0).weight), "all ranks start from rank 0's weights"
 
-    # What the backend counts as sent is what arrives.
+    # The bytes that the backend reports as sent must match the bytes that arrive.
     dist.barrier()
     received_before = bytes_received()
     dist.barrier()
@@ -88,15 +88,15 @@ def test_backend_keeps_the_contract(launcher, name):
 @in_workers(3)
 def test_ddp_backend_rounds_like_torchs_ddp():
     """With three ranks, dividing by 3 and multiplying by 1/3 differ."""
-    ours = AllReduceDP(nn.Linear(512, 512, bias=False), CPU, comm_dtype=torch.float32)
-    reference = nn.parallel.DistributedDataParallel(copy.deepcopy(ours.module))
-    for model in (ours, reference):
+    backend = AllReduceDP(nn.Linear(512, 512, bias=False), CPU, comm_dtype=torch.float32)
+    reference = nn.parallel.DistributedDataParallel(copy.deepcopy(backend.module))
+    for model in (backend, reference):
         backward(model, step=0)
-    assert torch.equal(ours.module.weight.grad, reference.module.weight.grad)
+    assert torch.equal(backend.module.weight.grad, reference.module.weight.grad)
 
 
 @in_workers(1)
-def test_backends_refuse_what_they_cannot_do():
+def test_backends_reject_unsupported_options():
     with pytest.raises(ValueError, match=r"DDP cannot send torch\.int8"):
         AllReduceDP(nn.Linear(2, 2), CPU, comm_dtype=torch.int8)
     with pytest.raises(ValueError, match=r"DiLoCo cannot send torch\.bfloat16"):

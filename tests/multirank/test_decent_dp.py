@@ -1,4 +1,4 @@
-"""DecentDP in real gloo processes against the dense simulation in one process, and what its users rely on."""
+"""Compares DecentDP in real gloo processes with the single-process dense simulation, and checks its guarantees."""
 
 import functools
 import gc
@@ -21,19 +21,23 @@ from decent.simulate import simulate, stack_parameters
 from optim import AccumAdamW
 from tests.multirank.workers import bytes_received, in_workers, run_workers
 
-N_MICRO_BATCHES, CLIP, EVALUATE_AT = 2, 0.5, 5
-WIDTH = 103  # which makes 12 blocks of parameters
-WORLDS = [(1, 1), (2, 2), (2, 1), (3, 3), (4, 4), (4, 2), (6, 2), (6, 1), (6, 3), (8, 2), (8, 4)]  # n, on a node
+N_MICRO_BATCHES = 2
+CLIP = 0.5
+EVALUATE_AT = 5
+WIDTH = 103  # This gives 12 blocks of parameters.
+
+# Each world is (world size, workers per node).
+WORLDS = [(1, 1), (2, 2), (2, 1), (3, 3), (4, 4), (4, 2), (6, 2), (6, 1), (6, 3), (8, 2), (8, 4)]
 
 
 class Net(nn.Module):
-    """Twelve blocks with tied weights, a parameter without a gradient in step 0, and gaps when aligned."""
+    """A model with tied weights, a parameter that has no gradient in step 0, and sizes that need alignment padding."""
 
     def __init__(self, seed):
         super().__init__()
         torch.manual_seed(seed)
         self.table = nn.Embedding(11, WIDTH)
-        nn.init.normal_(self.table.weight, std=0.2)  # as small as in GPT-2: 1e-6 is some float32 roundings
+        nn.init.normal_(self.table.weight, std=0.2)  # At GPT-2's scale, 1e-6 is a few rounding errors.
         self.hidden = nn.Linear(WIDTH, WIDTH)
         self.late = nn.Parameter(torch.ones(WIDTH))
 
@@ -52,9 +56,11 @@ def backward(module, rank, step):
 
 
 def make_optimizer(name, module):
-    options = {"lr": 3e-3, "weight_decay": 0.1, "eps": 1e-3}  # or a gradient of mere roundings makes a whole step
+    # With a smaller eps, a gradient that is only rounding noise would cause a full-size step.
+    options = {"lr": 3e-3, "weight_decay": 0.1, "eps": 1e-3}
     if name == "accumadamw":
-        return AccumAdamW(module.parameters(), **options, accum_steps=3, compile=False)  # a minute for eight workers
+        # Compiling would take a minute for eight workers.
+        return AccumAdamW(module.parameters(), **options, accum_steps=3, compile=False)
     return torch.optim.AdamW(module.parameters(), **options)
 
 
@@ -74,7 +80,7 @@ class Case(NamedTuple):
 
     @property
     def n_steps(self):
-        """Enough for every part to travel in every round, of which a topology has at most four here."""
+        """Enough steps to send every fragment in every round. The topologies here have at most four rounds."""
         return max(8, 2 + 4 * count_parts(self.gossip_every, self.comm_dtype))
 
     @property
@@ -82,37 +88,37 @@ class Case(NamedTuple):
         return 1e-9 if self.dtype == torch.float64 else 1e-6
 
     def backward(self, module, rank, step):
-        backward(module, rank, step + (self.island_size > 1))  # in islands every parameter needs a gradient
+        backward(module, rank, step + (self.island_size > 1))  # In islands, every parameter needs a gradient.
 
 
 def train(case):
     world = World.from_env()
-    module = Net(seed=world.rank).to(world.device, case.dtype)  # DecentDP has to make them equal
+    module = Net(seed=world.rank).to(world.device, case.dtype)  # DecentDP must synchronize these.
     options = {name: getattr(case, name) for name in ("comm_dtype", "gossip_every", "island_size", "shares")}
     model = DecentDP(module, case.topology, **options)
     if case.compile_wrapper:
         model = torch.compile(model, backend="eager")
     optimizer = make_optimizer(case.optimizer, module)
-    seen = {}
+    observed = {}
     for step in range(case.n_steps):
         if step in (0, EVALUATE_AT):
-            own = parameters_of(module)
-            seen["consensus_distance", step] = model.consensus_distance()
+            local = parameters_of(module)
+            observed["consensus_distance", step] = model.consensus_distance()
             with model.averaged():
-                seen["mean", step] = parameters_of(module)
-                assert model.consensus_distance() == pytest.approx(seen["consensus_distance", step])
-            assert all(map(torch.equal, own, parameters_of(module)))
+                observed["mean", step] = parameters_of(module)
+                assert model.consensus_distance() == pytest.approx(observed["consensus_distance", step])
+            assert all(map(torch.equal, local, parameters_of(module)))
         if world.rank == 0:
-            # Without a backward: it must not shift the topology.
+            # A forward pass without a backward pass must not advance the topology.
             model(torch.zeros(1, 1, dtype=torch.long, device=world.device))
-        optimizer.zero_grad()  # before the first gradient: it must not get lost
+        optimizer.zero_grad()  # This precedes the first backward pass, whose gradient must not be lost.
         case.backward(model, world.rank, step)
         nn.utils.clip_grad_norm_(model.parameters(), CLIP)
         model.mix()
         optimizer.step()
         model.exchange()
-    seen["final"] = parameters_of(module)
-    return seen
+    observed["final"] = parameters_of(module)
+    return observed
 
 
 def cases_of(world):
@@ -121,17 +127,20 @@ def cases_of(world):
     cases = [Case(name) for name in names]
     if world == (2, 2):
         cases += [Case("exp", "adamw"), Case("exp", compile_wrapper=True)]
-    codes = [(None, 3), (torch.bfloat16, 1), (torch.int8, 3), (INT4, 1)]
-    ways = [(name, sent, k, 1) for sent, k in codes for name in names if name != "complete"]
-    of_islands = [("exp", None, 1), ("complete", None, 3), ("exp", torch.bfloat16, 1), ("exp", torch.int8, 3)]
+
+    formats = [(None, 3), (torch.bfloat16, 1), (torch.int8, 3), (INT4, 1)]
+    variants = [(name, comm_dtype, k, 1) for comm_dtype, k in formats for name in names if name != "complete"]
+    island_variants = [("exp", None, 1), ("complete", None, 3), ("exp", torch.bfloat16, 1), ("exp", torch.int8, 3)]
     if world == (8, 4):
-        of_islands += [("alternating-exp-ring", None, 1), ("alternating-exp-ring", torch.int8, 3)]
-    # Islands that are nodes or half a node, larger than a node, and the whole world.
-    sizes = {(4, 4): (2, 4), (4, 2): (2,), (6, 3): (3,), (8, 2): (4,), (8, 4): (2,)}.get(world, ())
+        island_variants += [("alternating-exp-ring", None, 1), ("alternating-exp-ring", torch.int8, 3)]
+    # The islands cover a node, half a node, several nodes, and the whole world.
+    island_sizes = {(4, 4): (2, 4), (4, 2): (2,), (6, 3): (3,), (8, 2): (4,), (8, 4): (2,)}.get(world, ())
     shares = tuple(random.Random(str(world)).choices(range(1, 15), k=world[0]))
-    for name, sent, k, size in ways + [(*way, size) for size in sizes for way in of_islands]:
-        # In float64, so that a number in the middle of two rounded ones goes the same way as in the simulation.
-        cases.append(Case(name, "accumadamw", sent, k, size, torch.float64, shares if k == 3 else ()))
+    for name, comm_dtype, k, size in variants + [
+        (*variant, size) for size in island_sizes for variant in island_variants
+    ]:
+        # In float64, values near a rounding boundary round the same way as in the simulation.
+        cases.append(Case(name, "accumadamw", comm_dtype, k, size, torch.float64, shares if k == 3 else ()))
     return cases
 
 
@@ -141,61 +150,65 @@ def train_all(cases):
 
 @functools.cache
 def launch(launcher, world):
-    """Return what each rank has seen, by case: one launch serves all cases of a world."""
+    """Return each rank's observations by case. One launch serves all cases of a world."""
     return run_workers(launcher, world[0], train_all, cases_of(world), local_world_size=world[1])
 
 
-def dense(world, case, device="cpu"):
+def simulate_dense(world, case, device="cpu"):
     """Return all workers' parameters in the simulation, each (n, *shape), by the number of steps done."""
     modules = [Net(seed=0).to(device, case.dtype) for _ in range(world[0])]
-    seen = {}
+    observed = {}
 
     def backward(module, rank, step):
         if rank == 0:
-            seen[step] = stack_parameters(modules)
+            observed[step] = stack_parameters(modules)
         case.backward(module, rank, step)
 
     optimizers = [make_optimizer(case.optimizer, module) for module in modules]
     options = {name: getattr(case, name) for name in ("n_steps", "comm_dtype", "gossip_every")}
     topology = build_topology(case.topology, *world, case.island_size, case.shares)
     simulate(modules, optimizers, topology, backward, grad_norm_clip=CLIP, **options)
-    return {**seen, case.n_steps: stack_parameters(modules)}
+    return {**observed, case.n_steps: stack_parameters(modules)}
 
 
 @pytest.mark.parametrize(("world", "case"), [(world, case) for world in WORLDS for case in cases_of(world)], ids=str)
-def test_processes_reach_the_parameters_of_the_dense_simulation(launcher, world, case):
-    """Workers of an island hold the same bits, and inside `averaged` all do: those of the mean."""
-    ranks, expected = [seen[case] for seen in launch(launcher, world)], dense(world, case)
+def test_workers_match_the_dense_simulation(launcher, world, case):
+    """Workers of an island are bitwise identical. Inside `averaged`, all workers hold exactly the same mean."""
+    ranks = [observed[case] for observed in launch(launcher, world)]
+    expected = simulate_dense(world, case)
     assert_close = functools.partial(torch.testing.assert_close, atol=case.atol, rtol=0, check_dtype=False)
-    for rank, seen in enumerate(ranks):
-        assert_close(seen["final"], [x[rank] for x in expected[case.n_steps]])
-        assert all(map(torch.equal, seen["final"], ranks[rank - rank % case.island_size]["final"]))
+
+    for rank, observed in enumerate(ranks):
+        assert_close(observed["final"], [x[rank] for x in expected[case.n_steps]])
+        assert all(map(torch.equal, observed["final"], ranks[rank - rank % case.island_size]["final"]))
+
     counts = build_topology(case.topology, *world, case.island_size, case.shares).counts
     weights = torch.from_numpy(counts / counts.sum())
     for step in (0, EVALUATE_AT):
         assert_close(ranks[0]["mean", step], [torch.tensordot(weights, x, 1) for x in expected[step]])
         flat = torch.cat([x.flatten(1) for x in expected[step]], dim=1)
         distance = math.sqrt(weights @ (flat - weights @ flat).square().sum(1))
-        for seen in ranks:
-            assert all(map(torch.equal, seen["mean", step], ranks[0]["mean", step]))
-            assert seen["consensus_distance", step] == pytest.approx(distance, abs=1e-5)
+        for observed in ranks:
+            assert all(map(torch.equal, observed["mean", step], ranks[0]["mean", step]))
+            assert observed["consensus_distance", step] == pytest.approx(distance, abs=1e-5)
 
 
 @in_workers(2)
-def test_statistics_are_averaged_for_evaluation_and_restored():
+def test_buffers_are_averaged_for_evaluation_and_restored():
     rank, module = dist.get_rank(), nn.BatchNorm1d(2)
     mean = module.running_mean.fill_(rank)
     model = DecentDP(module, "exp")
     assert not mean.any()
     model(torch.full((4, 2), float(rank)))
-    torch.testing.assert_close(own := mean.clone(), torch.full((2,), 0.1 * rank))
+    local = mean.clone()
+    torch.testing.assert_close(local, torch.full((2,), 0.1 * rank))
     with model.averaged():
         torch.testing.assert_close(mean, torch.full((2,), 0.05))
-    assert torch.equal(mean, own)
+    assert torch.equal(mean, local)
 
 
 @in_workers(2)
-def test_parameters_of_two_dtypes_keep_them_and_mix():
+def test_mixed_dtype_parameters_are_averaged_and_keep_their_dtypes():
     module = nn.Sequential(nn.Linear(3, 3), nn.Linear(3, 3).to(torch.bfloat16))
     model = DecentDP(module, "complete")
     for p in module.parameters():
@@ -230,14 +243,14 @@ MISUSE = [
 
 
 @in_workers(1)
-def test_misuse_is_refused_in_words():
+def test_misuse_raises_a_clear_error():
     for message, misuse in MISUSE:
         with pytest.raises((RuntimeError, ValueError), match=re.escape(message)):
             misuse(DecentDP(Net(0), "exp"))
 
 
 @in_workers(4, 2)
-def test_an_exchange_does_not_wait_for_the_neighbour():
+def test_exchange_does_not_wait_for_the_peer():
     """Rank 1 starts its own exchange only when rank 0's call has returned."""
     for topology in ("complete", "exp", "alternating-exp-ring"):
         model, store = DecentDP(Net(0), topology), dist.distributed_c10d._get_default_store()
@@ -251,12 +264,14 @@ def test_an_exchange_does_not_wait_for_the_neighbour():
 
 
 @in_workers(4, 2)
-def test_first_parameters_travel_only_if_they_differ():
-    for size, differs in product((1, 2, "all"), (False, True)):  # of islands
+def test_initial_parameters_are_sent_only_if_they_differ():
+    for size, differs in product((1, 2, "all"), (False, True)):  # size is the island size.
         torch.manual_seed(0)
-        module, rank, before = nn.Linear(500, 500), dist.get_rank(), bytes_received()
+        module = nn.Linear(500, 500)
+        rank = dist.get_rank()
+        before = bytes_received()
         expected = parameters_of(module)
-        module.weight.data[250, 250] *= 1 + 1e-7 * differs * rank  # the last bit
+        module.weight.data[250, 250] *= 1 + 1e-7 * differs * rank  # a difference in the last bit
         model = AllReduceDP(module, torch.device("cpu")) if size == "all" else DecentDP(module, "exp", island_size=size)
         with model.averaged():
             assert model.consensus_distance() == 0
@@ -267,24 +282,24 @@ def test_first_parameters_travel_only_if_they_differ():
 
 
 def memory_kib(name):
-    """VmRSS of this process, or its peak VmHWM."""
+    """Return this process's resident memory (VmRSS) or its peak (VmHWM)."""
     status = Path("/proc/self/status").read_text()
     return int(status.partition(f"{name}:")[2].split()[0])
 
 
 @in_workers(2)
-def test_an_exchange_holds_averages_of_what_travels_or_in_eight_bits_all():
+def test_exchange_needs_memory_for_one_fragment_or_a_full_copy_in_int8():
     for comm_dtype, gossip_every, copies in ((None, 1, 1), (torch.bfloat16, 4, 0.25), (torch.int8, 4, 1)):
         module = nn.Linear(8192, 4096, bias=False)  # 128 MiB
-        alone = memory_kib("VmRSS")
+        baseline_kib = memory_kib("VmRSS")
         model = DecentDP(module, "exp", comm_dtype=comm_dtype, gossip_every=gossip_every)
-        Path("/proc/self/clear_refs").write_text("5")  # the peak is now what there is
+        Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
         for _ in range(2 * gossip_every):
             model.mix()
             model.exchange()
         model.wait()
-        found = (memory_kib("VmHWM") - alone) * 1024 / module.weight.nbytes
-        assert copies <= found < copies + 0.6, found  # chunks under way take 40 MiB, however large the parameters are
+        found = (memory_kib("VmHWM") - baseline_kib) * 1024 / module.weight.nbytes
+        assert copies <= found < copies + 0.6, found  # Chunks in flight take 40 MiB, whatever the model's size.
         del model, module
         gc.collect()
 
@@ -293,7 +308,7 @@ def test_an_exchange_holds_averages_of_what_travels_or_in_eight_bits_all():
 @in_workers(2)
 def test_hanging_worker_is_named_with_the_step():
     model = DecentDP(Net(0), "ring", timeout_s=2)
-    for _ in range(4 - dist.get_rank()):  # then rank 1 hangs, in the barrier
+    for _ in range(4 - dist.get_rank()):  # Then rank 1 hangs in the barrier.
         model.mix()
         model.exchange()
     if dist.get_rank() == 0:

@@ -1,4 +1,4 @@
-"""DiLoCo in real gloo processes against the recursion of its paper, written down for all workers in one process."""
+"""Compares DiLoCo in real gloo processes with a single-process implementation of the paper's algorithm."""
 
 import pytest
 import torch
@@ -8,8 +8,12 @@ from decent import DiLoCo, World
 from decent.checksum import are_equal
 from tests.multirank.workers import bytes_received, in_workers
 
-N, EVERY, LR, MOMENTUM, N_STEPS = 3, 2, 0.7, 0.9, 7
-SIZE = 70_000  # no multiple of what is encoded together
+N = 3
+EVERY = 2
+LR = 0.7
+MOMENTUM = 0.9
+N_STEPS = 7
+SIZE = 70_000  # not a multiple of the quantization block
 
 
 def update(rank, step):
@@ -18,7 +22,7 @@ def update(rank, step):
 
 
 def train(model, until):
-    """Return the worker's parameters after a step."""
+    """Train until a step, and return a copy of the worker's parameters."""
     for step in range(model.step, until):
         model.mix()
         model.module.weight.data += update(World.from_env().rank, step)
@@ -27,27 +31,37 @@ def train(model, until):
 
 
 @in_workers(N)
-def test_outer_steps_follow_the_recursion_of_the_paper():
+def test_outer_steps_match_the_algorithm_in_the_paper():
     """Douillard et al. 2023, algorithm 1, with torch's SGD as the outer optimizer."""
-    for dtype, atol in ((None, 1e-5), (torch.int8, 2e-2)):  # 127ths of a change, sent twice
-        torch.manual_seed(rank := World.from_env().rank)  # DiLoCo has to make them equal
+    for dtype, atol in ((None, 1e-5), (torch.int8, 2e-2)):  # int8 quantizes each change twice.
+        rank = World.from_env().rank
+        torch.manual_seed(rank)  # DiLoCo must synchronize the initial weights.
         model, resumed = (DiLoCo(nn.Linear(SIZE, 1, bias=False), EVERY, LR, MOMENTUM, dtype) for _ in range(2))
-        first, common, before = train(model, 0), train(model, 0), bytes_received()
-        outer, own = torch.optim.SGD([common], lr=LR, momentum=MOMENTUM, nesterov=True), [common] * N
-        for done in range(1, N_STEPS + 1):
-            own, found = [x + update(i, done - 1) for i, x in enumerate(own)], train(model, done)
-            if done % EVERY == 0:
-                common.grad, own = sum(common - x for x in own) / N, [common] * N
+        initial = train(model, 0)
+        before = bytes_received()
+
+        global_weights = initial.clone()
+        outer = torch.optim.SGD([global_weights], lr=LR, momentum=MOMENTUM, nesterov=True)
+        replicas = [global_weights] * N
+        for steps_done in range(1, N_STEPS + 1):
+            replicas = [x + update(i, steps_done - 1) for i, x in enumerate(replicas)]
+            found = train(model, steps_done)
+            if steps_done % EVERY == 0:
+                global_weights.grad = sum(global_weights - x for x in replicas) / N
                 outer.step()
+                replicas = [global_weights] * N
                 assert are_equal([found])
-            torch.testing.assert_close(found, own[rank], atol=atol, rtol=0)
-            if done == 5:  # between two outer steps
+            torch.testing.assert_close(found, replicas[rank], atol=atol, rtol=0)
+            if steps_done == 5:  # between two outer steps
                 resumed.module.load_state_dict(model.module.state_dict())
                 resumed.resume_exchange(model.in_flight())
-        received = (bytes_received() - before) / (N_STEPS // EVERY) / first.nbytes
+
+        received = (bytes_received() - before) / (N_STEPS // EVERY) / initial.nbytes
         assert received == pytest.approx(2 * (N - 1) / N / (4 if dtype else 1), rel=0.05)
         assert torch.equal(train(resumed, N_STEPS), found)
-        resumed.module.load_state_dict({"weight": first})  # as after a change of workers: no older momentum
+
+        # After a change of the world size, the outer momentum starts from zero.
+        resumed.module.load_state_dict({"weight": initial})
         resumed.resume_exchange({"gossip_every": None, "step": 4})
         mean = sum(update(i, step) for i in range(N) for step in (4, 5)) / N
-        torch.testing.assert_close(train(resumed, 6), first + LR * (1 + MOMENTUM) * mean, atol=atol, rtol=0)
+        torch.testing.assert_close(train(resumed, 6), initial + LR * (1 + MOMENTUM) * mean, atol=atol, rtol=0)

@@ -1,4 +1,4 @@
-"""Models that outlive the block of `connected`. This file is also the program of each worker."""
+"""Models that outlive the `World.connected` block. This file is also the script that each worker runs."""
 
 from pathlib import Path
 
@@ -11,13 +11,16 @@ from decent import AllReduceDP, DecentDP, StopRequest, World
 X = torch.ones(3, 4)
 
 
-def wrap_in_all_ways(world):
+def make_all_wrappers(world):
     gossip = [{"topology": name} for name in ("complete", "exp", "ring", "alternating-exp-ring")]
     gossip += [{"comm_dtype": torch.int8}, {"gossip_every": "auto"}, {"island_size": 2}]
     models = [DecentDP(nn.Linear(4, 4), local_world_size=1, **options) for options in gossip]
     moments = [torch.zeros(9)]
     models[0].average_also(lambda: moments, 2)
-    return [*models, *(AllReduceDP(nn.Linear(4, 4), world.device, comm_dtype=sent) for sent in (None, torch.bfloat16))]
+    return [
+        *models,
+        *(AllReduceDP(nn.Linear(4, 4), world.device, comm_dtype=dtype) for dtype in (None, torch.bfloat16)),
+    ]
 
 
 def take_step(model):
@@ -26,28 +29,32 @@ def take_step(model):
     model.exchange()
 
 
-def test_no_thread_of_gloo_outlives_the_block(launcher):
-    """One that frees a tensor while Python ends would abort the process."""
+def test_no_gloo_thread_outlives_the_block(launcher):
+    """A thread that frees a tensor during interpreter shutdown would abort the process."""
     launcher.run(n=2, train_py=Path(__file__), code=0)
 
 
 if __name__ == "__main__":
-    world, models = World.from_env(), []
+    world = World.from_env()
+    models = []
     for _ in range(2):
         with world.connected(timeout_s=20) as liveness:
-            for model in models:  # of the block before
+            for model in models:  # from the previous block
                 with pytest.raises(RuntimeError, match="wrap its module again"):
                     take_step(model)
-            stop, models = StopRequest(world, liveness), wrap_in_all_ways(world)
+
+            stop = StopRequest(world, liveness)
+            models = make_all_wrappers(world)
             for model in models:
                 torch.optim.SGD(model.parameters())  # imports more of torch
                 take_step(model)
                 stop.agreed(1)
+
         threads = [path.read_text() for path in Path("/proc/self/task").glob("*/comm")]
         assert not [name for name in threads if "gloo" in name]
         for model in models:
-            own = nn.Linear(4, 4)
-            own.load_state_dict(model.module.state_dict())
+            unwrapped = nn.Linear(4, 4)
+            unwrapped.load_state_dict(model.module.state_dict())
             with torch.no_grad():
-                assert torch.equal(model(X), own(X))
+                assert torch.equal(model(X), unwrapped(X))
             model(X).sum().backward()

@@ -1,4 +1,4 @@
-"""Means of moments that travel beside an exchange: exactly over all workers, or over neighbours."""
+"""Momentum averaging alongside the parameter exchange, either exactly over all workers or over peers."""
 
 from itertools import product
 
@@ -10,36 +10,39 @@ from decent import DecentDP, World, build_topology
 from decent.rounding import mix_moments_
 from tests.multirank.workers import in_workers, run_workers
 
-EVERY, STEPS = 4, 6
+EVERY = 4
+STEPS = 6
 
 
 @in_workers(3)
-def test_each_part_becomes_its_mean_in_its_turn():
-    for topology in ("exp", "ring"):  # in each round of this ring, one worker exchanges with none
+def test_each_fragment_is_averaged_in_its_turn():
+    for topology in ("exp", "ring"):  # In each round of this ring, one worker has no peer.
         model, rank = DecentDP(nn.Linear(2, 2), topology), World.from_env().rank
         tensors = [torch.arange(10.0).view(2, 5) + rank**2, torch.full((3,), -float(rank))]
-        firsts, means = [t.clone() for t in tensors], [torch.arange(10.0) + 5 / 3, torch.full((3,), -1.0)]
+        initials = [t.clone() for t in tensors]
+        means = [torch.arange(10.0) + 5 / 3, torch.full((3,), -1.0)]
         model.average_also(tensors.copy, EVERY)
         for step in range(STEPS):
             model.mix()
-            for values, turn in product(zip(tensors, firsts, means, strict=True), range(1, EVERY + 1)):
-                now, first, mean = (t.flatten().tensor_split(EVERY)[turn % EVERY] for t in values)
-                assert torch.allclose(now, mean, rtol=2**-7, atol=0) if turn <= step else torch.equal(now, first)
+            for values, turn in product(zip(tensors, initials, means, strict=True), range(1, EVERY + 1)):
+                now, initial, mean = (t.flatten().tensor_split(EVERY)[turn % EVERY] for t in values)
+                assert torch.allclose(now, mean, rtol=2**-7, atol=0) if turn <= step else torch.equal(now, initial)
             model.exchange()
         model.wait()
 
 
-MOMENTS = [(50, 70), (900,), (3, 7)]  # shapes; not all divide by the number of parts
+MOMENT_SHAPES = [(50, 70), (900,), (3, 7)]  # Not all sizes are divisible by the number of fragments.
 
 
 def moments_of(rank):
     generator = torch.Generator().manual_seed(rank)
-    return [torch.randn(shape, generator=generator, dtype=torch.float64) for shape in MOMENTS]
+    return [torch.randn(shape, generator=generator, dtype=torch.float64) for shape in MOMENT_SHAPES]
 
 
 def exchange_moments(topology, gossip_every):
     """Return the moments of a worker after some steps."""
-    moments, model = moments_of(World.from_env().rank), DecentDP(nn.Linear(99, 99), topology, gossip_every=gossip_every)
+    moments = moments_of(World.from_env().rank)
+    model = DecentDP(nn.Linear(99, 99), topology, gossip_every=gossip_every)
     model.average_also(lambda: moments, EVERY, exact=False)
     for _ in range(STEPS):
         model.mix()
@@ -52,7 +55,7 @@ def exchange_moments(topology, gossip_every):
     ("n", "local", "topology", "gossip_every"),
     [(4, 4, "exp", 1), (3, 3, "exp", 6), (4, 2, "alternating-exp-ring", 2), (3, 3, "complete", 1)],
 )
-def test_moments_are_those_of_the_dense_simulation(launcher, n, local, topology, gossip_every):
+def test_momentum_matches_the_dense_simulation(launcher, n, local, topology, gossip_every):
     found = run_workers(launcher, n, exchange_moments, topology, gossip_every, local_world_size=local)
     expected = [moments_of(rank) for rank in range(n)]
     for step in range(1, STEPS + 1):

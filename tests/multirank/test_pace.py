@@ -1,4 +1,4 @@
-"""gossip_every = "auto": which number is taken, and that a run with this number repeats it."""
+"""gossip_every = "auto": which value is chosen, and that setting this value explicitly reproduces the run."""
 
 import copy
 from unittest.mock import patch
@@ -15,26 +15,27 @@ from tests.multirank.workers import in_workers
 
 
 @given(st.floats(1e-4, 10), st.floats(1e-3, 10), st.floats(0, 1e-2))
-def test_smallest_part_that_hides_is_taken(whole_s, compute_s, latency_s):
+def test_auto_picks_the_largest_fragment_that_overlaps_with_compute(whole_s, compute_s, latency_s):
     times = [(1 / n, latency_s + whole_s / n) for n in (1024, 256, 64, 16, 4, 1)]
-    times = times[: 1 + next((i for i, (_, seconds) in enumerate(times) if seconds > 0.2), 5)]  # as they are measured
+    # The measurement stops after the first transfer that takes more than 0.2 s.
+    times = times[: 1 + next((i for i, (_, seconds) in enumerate(times) if seconds > 0.2), 5)]
     k = smallest_every(times, compute_s, lambda k: 1 / k)
     if whole_s / 1024 + latency_s < compute_s / 2:
         assert latency_s + whole_s / k <= compute_s * (1 + 1e-6)
         assert k == 1 or latency_s + whole_s / (k - 1) > 0.8 * compute_s
-    assert smallest_every(times, compute_s, lambda k: 1 / k + 0.1) >= k  # moments travel too
+    assert smallest_every(times, compute_s, lambda k: 1 / k + 0.1) >= k  # The momentum is sent too.
 
 
 @in_workers(2)
-def test_run_with_the_number_that_was_found_has_the_same_bits():
-    """So has a run that resumes it."""
+def test_auto_is_bitwise_identical_to_the_value_that_it_chose():
+    """So is a run that resumes from it."""
     with patch.object(pace, "smallest_every", return_value=3):
         models = []
         for every in ("auto", 3, "auto"):
             torch.manual_seed(0)
             module = nn.Linear(103, 103, bias=False)
             models.append(DecentDP(module, "exp", comm_dtype=torch.int8, gossip_every=every))
-        measured, given_, resumed = models
+        measured, fixed, resumed = models
         train(measured, 1)
         assert measured.gossip_every is None
         train(measured, 4)
@@ -42,13 +43,13 @@ def test_run_with_the_number_that_was_found_has_the_same_bits():
     resumed.module.load_state_dict(parameters)
     resumed.resume_exchange(in_flight)
     assert measured.gossip_every == 3
-    end, *others = [train(model, 9) for model in (measured, given_, resumed)]
+    end, *others = [train(model, 9) for model in (measured, fixed, resumed)]
     assert all(torch.equal(end, other) for other in others)
 
 
 @in_workers(1)
 def test_first_step_after_a_resume_is_not_measured():
-    """It compiles the model. This run resumes from a mean, and evaluates first."""
+    """That step compiles the model. This run resumes from averaged weights, and evaluates first."""
     model = DecentDP(nn.Linear(9, 9), "exp", gossip_every="auto")
     model.resume_exchange({"step": 5, "gossip_every": None})
     with model.averaged():

@@ -1,4 +1,4 @@
-"""Pieces into which torch.compile cuts a model under DDP."""
+"""The subgraphs into which torch.compile splits a model under DDP."""
 
 import torch
 from torch._dynamo import lookup_backend
@@ -11,16 +11,17 @@ from tests.multirank.workers import in_workers
 
 
 @in_workers(1)
-def test_compiler_makes_five_pieces_inside_a_node():
+def test_model_is_split_into_five_subgraphs_within_a_node():
     """The model has four layers of GPT-2, whose parameters are views of one buffer, as in islands."""
-    pieces, module = [], GPT(ModelConfig(n_layers=4, n_heads=1, n_embd=160, vocab_size=9), 4)
-    flatten_parameters(module)  # 5 MB: more than DDP sends at a time
+    subgraphs = []
+    module = GPT(ModelConfig(n_layers=4, n_heads=1, n_embd=160, vocab_size=9), 4)
+    flatten_parameters(module)  # 5 MB, which is more than one DDP bucket
 
     def backend(graph, inputs):
-        pieces.append(graph)
+        subgraphs.append(graph)
         return lookup_backend("aot_eager")(graph, inputs)
 
     module.compile(backend=backend)
     tokens = torch.zeros(1, 4, dtype=torch.long)
     AllReduceDP(module, torch.device("cpu"))(tokens, tokens)[1].backward()
-    assert len(pieces) == 5
+    assert len(subgraphs) == 5

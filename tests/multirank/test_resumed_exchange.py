@@ -1,4 +1,4 @@
-"""Exchanges that are resumed while they are in flight, of all topologies and types."""
+"""Resuming with an exchange in flight, for all topologies and communication dtypes."""
 
 import copy
 from typing import NamedTuple
@@ -26,8 +26,9 @@ class Run(NamedTuple):
 
 
 def train(model, until):
-    """Change the worker's parameters at random, by less and less, until a step. Return a copy of them."""
-    (p,), island = model.parameters(), World.from_env().rank // model.island_size
+    """Apply shrinking random updates until a step, and return a copy of the parameters."""
+    [p] = model.parameters()
+    island = World.from_env().rank // model.island_size
     for step in range(model.step, until):
         model.mix()
         with torch.no_grad():
@@ -36,61 +37,64 @@ def train(model, until):
     return p.detach().clone()
 
 
-def resume_from_each_step(run, then):
-    """Return the last parameters of an undisturbed run, and of the runs that `then` resumed from each of its steps."""
-    whole, resumed = run.wrap(), then.wrap()
-    ends = []
+def resume_from_each_step(run, resumed_as):
+    """Return the final parameters of an uninterrupted run, and of runs that resume from each of its steps."""
+    uninterrupted, resumed = run.wrap(), resumed_as.wrap()
+    finals = []
     for step in range(1, N_STEPS):
-        train(whole, step)
-        parameters, in_flight = copy.deepcopy((whole.module.state_dict(), whole.in_flight()))
+        train(uninterrupted, step)
+        parameters, in_flight = copy.deepcopy((uninterrupted.module.state_dict(), uninterrupted.in_flight()))
         resumed.module.load_state_dict(parameters)
         resumed.resume_exchange(in_flight)
-        ends.append(train(resumed, N_STEPS))
-    return train(whole, N_STEPS), ends
+        finals.append(train(resumed, N_STEPS))
+    return train(uninterrupted, N_STEPS), finals
 
 
-def assert_same_bits(*runs):
+def assert_resumes_bitwise(*runs):
     for run in runs:
-        whole, ends = resume_from_each_step(run, run)
-        assert [torch.equal(end, whole) for end in ends] == [True] * (N_STEPS - 1), run
+        uninterrupted, finals = resume_from_each_step(run, run)
+        assert [torch.equal(final, uninterrupted) for final in finals] == [True] * (N_STEPS - 1), run
 
 
 @in_workers(3)
-def test_resumed_exchanges_end_with_the_same_bits():
-    assert_same_bits(Run("complete"), Run("ring"), Run("exp", torch.bfloat16))
-    assert_same_bits(Run("exp", torch.int8), Run("ring", INT4), Run("ring", INT4, gossip_every=3))
+def test_resumed_exchanges_are_bitwise_identical():
+    assert_resumes_bitwise(Run("complete"), Run("ring"), Run("exp", torch.bfloat16))
+    assert_resumes_bitwise(Run("exp", torch.int8), Run("ring", INT4), Run("ring", INT4, gossip_every=3))
 
 
 @in_workers(4, 2)
-def test_resumed_exchanges_of_nodes_end_with_the_same_bits():
-    assert_same_bits(*(Run("alternating-exp-ring", *code) for code in ((None, 1), (INT4, 1), (torch.int8, 3))))
-    assert_same_bits(Run("exp", torch.int8, gossip_every=2, island_size=2))
+def test_resumed_exchanges_between_nodes_are_bitwise_identical():
+    assert_resumes_bitwise(
+        *(Run("alternating-exp-ring", *options) for options in ((None, 1), (INT4, 1), (torch.int8, 3)))
+    )
+    assert_resumes_bitwise(Run("exp", torch.int8, gossip_every=2, island_size=2))
 
 
 @in_workers(3)
-def test_another_code_resumes_with_the_same_mean():
-    for run, then in (
+def test_resuming_with_another_codec_preserves_the_mean():
+    for run, resumed_as in (
         (Run("exp"), Run("exp", torch.int8)),
         (Run("exp", torch.int8), Run("exp", INT4)),
         (Run("ring", INT4, gossip_every=3), Run("exp", INT4)),
         (Run("exp", gossip_every=3), Run("ring", INT4, gossip_every=3)),
     ):
-        (whole, ends), mean = resume_from_each_step(run, then), World.from_env().mean
-        for end in ends:
-            torch.testing.assert_close(mean(end), mean(whole), atol=1e-6, rtol=0)
-            # The largest updates are 0.04, so that widths make a range of about 0.25: a wrap would add half of it.
-            assert (end - mean(whole)).abs().max() < 0.08
+        uninterrupted, finals = resume_from_each_step(run, resumed_as)
+        mean = World.from_env().mean
+        for final in finals:
+            torch.testing.assert_close(mean(final), mean(uninterrupted), atol=1e-6, rtol=0)
+            # Updates are at most 0.04, so the scales span about 0.25. A wraparound would add half of that.
+            assert (final - mean(uninterrupted)).abs().max() < 0.08
 
 
 @in_workers(3)
-def test_averages_do_not_depend_on_the_size_of_messages():
+def test_averages_do_not_depend_on_the_chunk_size():
     for topology in ("ring", "exp"):  # pairs, and directed rounds
-        ends = []
+        finals = []
         for size in (2**18, BLOCK):
             torch.manual_seed(0)
             with patch.dict(exchange.MIN_CHUNK_NUMEL, gloo=size):
                 model = DecentDP(nn.Linear(200, 200, bias=False), topology, comm_dtype=torch.int8)
-                ends.append(train(model, 5))
+                finals.append(train(model, 5))
                 model.wait()
-        assert torch.equal(*ends)
-        assert not torch.equal(*World.from_env().all_gather(ends[0])[:2])
+        assert torch.equal(*finals)
+        assert not torch.equal(*World.from_env().all_gather(finals[0])[:2])

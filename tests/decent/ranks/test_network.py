@@ -1,4 +1,4 @@
-"""Nodes that find each other. Each rank is a thread here; tests/test_two_machines.py has real nodes."""
+"""How nodes choose a network interface. Ranks are threads here; tests/test_two_machines.py uses real nodes."""
 
 import os
 import time
@@ -15,15 +15,15 @@ from decent.ranks.store import ask_all
 
 
 def on_two_nodes(function):
-    """Return what a function returns on rank 0 and on rank 1, each of which is a node of its own."""
+    """Call a function on two ranks, each on a separate node, and return both results."""
     store = dist.HashStore()
     worlds = [World(rank, 2, 0, 1, torch.device("cpu")) for rank in range(2)]
     with ThreadPoolExecutor(2) as threads:
         return list(threads.map(lambda world: function(partial(ask_all, store, world.rank, 2), world.rank), worlds))
 
 
-def test_node_of_the_store_listens_where_others_have_found_it(monkeypatch):
-    """Its name leads to its loopback interface, as on Debian; the other node knows it by its address."""
+def test_store_node_listens_on_the_interface_where_peers_reached_it(monkeypatch):
+    """Its host name resolves to loopback, as on Debian, and the other node knows it by its IP address."""
     monkeypatch.setattr(network, "interfaces", lambda: {"lo": "127.0.0.1", "eth0": "10.0.0.1", "eth1": "10.0.0.2"})
     monkeypatch.setattr(network, "_find_failures", lambda ask_all, address: [])
     monkeypatch.setattr(network, "own_address", {"desk1": "127.0.0.1", "10.0.0.1": "10.0.0.2"}.__getitem__)
@@ -39,8 +39,8 @@ def test_nodes_on_one_machine_leave_the_choice_to_gloo():
     assert on_two_nodes(lambda ask_all, _: network.choose_interface(ask_all, "127.0.0.1", None, leads=True)) == [""] * 2
 
 
-def test_all_nodes_say_which_one_is_not_reached(monkeypatch):
-    unreachable = "255.255.255.255"  # which the system refuses to try
+def test_all_nodes_report_the_unreachable_node(monkeypatch):
+    unreachable = "255.255.255.255"  # The kernel rejects this address without sending anything.
     monkeypatch.setattr(network, "interfaces", lambda: {"lo": "127.0.0.1", "wlan0": unreachable})
 
     def connect(ask_all, rank):
@@ -55,14 +55,14 @@ def test_all_nodes_say_which_one_is_not_reached(monkeypatch):
     assert "must never face an untrusted network" in first
 
 
-def test_long_wait_names_the_place(monkeypatch, capsys):
+def test_long_wait_reports_the_rendezvous_address(monkeypatch, capsys):
     monkeypatch.setattr(network, "SILENCE_S", 0.01)
-    said = ""
-    with network.explained("127.0.0.1", "9"):  # where nobody listens
-        while "\n" not in said:
+    stderr = ""
+    with network.explained("127.0.0.1", "9"):  # Nothing listens on this port.
+        while "\n" not in stderr:
             time.sleep(0.01)
-            said += capsys.readouterr().err
-    assert "is still waiting for other nodes to join the rendezvous at 127.0.0.1, port 9 (Connection refused)" in said
+            stderr += capsys.readouterr().err
+    assert "is still waiting for other nodes to join the rendezvous at 127.0.0.1, port 9 (Connection refused)" in stderr
 
 
 @pytest.mark.parametrize("has_infiniband", [False, True])

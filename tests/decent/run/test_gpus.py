@@ -1,4 +1,4 @@
-"""decent/run/gpus.py: a GPU is known by its whole name."""
+"""decent/run/gpus.py: a GPU is identified by its full name."""
 
 import pytest
 
@@ -20,5 +20,5 @@ from decent.run.gpus import peak_flops
         ("NVIDIA A100-SXM4-40GB MIG 1g.5gb", None),
     ],
 )
-def test_peak_is_that_of_the_whole_name(gpu, tera):
-    assert peak_flops(gpu) == (tera and tera * 1e12)
+def test_peak_flops_are_looked_up_by_the_full_name(gpu, teraflops):
+    assert peak_flops(gpu) == (teraflops and teraflops * 1e12)

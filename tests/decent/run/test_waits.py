@@ -1,4 +1,4 @@
-"""Lines and bars for those who wait: they come when something takes long, and only then."""
+"""Status lines and progress bars, which appear only when something takes long."""
 
 import fcntl
 import os
@@ -12,11 +12,11 @@ import pytest
 from decent.run import waits
 
 
-def test_only_what_lasts_is_announced(logged, monkeypatch):
+def test_only_slow_stages_are_announced(logged, monkeypatch):
     monkeypatch.setattr(waits, "PATIENCE_S", 0.5)
-    for what in ("short", "long", "last"):
-        waits.announce(what)
-        time.sleep(1 if what == "long" else 0)
+    for stage in ("short", "long", "last"):
+        waits.announce(stage)
+        time.sleep(1 if stage == "long" else 0)
     waits.announce(None)
     time.sleep(0.7)
     assert logged == ["long"]
@@ -34,12 +34,12 @@ def test_one_line_says_how_long_an_evaluation_takes(logged, monkeypatch, batch_s
 @pytest.mark.parametrize("columns", [0, 80])
 def test_terminal_with_a_size_shows_a_bar(monkeypatch, columns):
     monkeypatch.setattr(waits, "PATIENCE_S", 0)
-    ours, theirs = pty.openpty()
-    fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
-    with open(theirs, "w") as stderr, open(ours, "rb", 0) as terminal:
+    master_fd, slave_fd = pty.openpty()
+    fcntl.ioctl(slave_fd, termios.TIOCSWINSZ, struct.pack("HHHH", 24, columns, 0, 0))
+    with open(slave_fd, "w") as stderr, open(master_fd, "rb", 0) as terminal:
         monkeypatch.setattr("sys.stderr", stderr)
         for _ in waits.show_progress(range(3), "Evaluating", total=3):
             time.sleep(0.1)
-        os.write(theirs, b"end\n")
+        os.write(slave_fd, b"end\n")
         shown = terminal.read(10_000).decode()
     assert ("Evaluating:  67%" in shown) == (columns > 0), shown

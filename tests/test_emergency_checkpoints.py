@@ -1,4 +1,4 @@
-"""Workers that lose another one: what they leave, and that the next start goes on from there."""
+"""Emergency checkpoints: workers write them when they lose a peer, and the next start resumes from them."""
 
 import re
 
@@ -7,7 +7,7 @@ import torch
 
 from tests.checkpoints import run_in, saved_states, steps_saved
 from tests.launcher import STILL, timeless
-from tests.test_disks import run_on
+from tests.test_disks import run_on_disks
 from tests.test_resume import at_call, is_rank
 
 pytestmark = pytest.mark.fault
@@ -41,31 +41,37 @@ WRAPPERS = {"DecentDP": "decentdp", "AllReduceDP": "pytorchddp", "DiLoCo": "dilo
 
 @pytest.mark.parametrize("name", WRAPPERS)
 @pytest.mark.parametrize(("lost", "disks", "gpu"), [(0, "abc", False), (1, "aaa", False), (1, "aaa", True)])
-def test_no_step_is_lost_with_a_worker(launcher, tmp_path, name, lost, disks, gpu):
-    """One of three dies in step 8, with its disk if it has its own; there is no checkpoint. The others have done 7
-    steps, and go on. On a GPU collectives do not fail, but wait for the dead worker for ever."""
+def test_losing_a_worker_loses_no_steps(launcher, tmp_path, name, lost, disks, gpu):
+    """One of three workers dies in step 8, before any checkpoint, and its local disk is lost with it.
+
+    The others have completed 7 steps, and resume from there. On a GPU, collectives hang instead of failing.
+    """
     options = f"train.backend={WRAPPERS[name]} train.global_batch_size=6 log.checkpoint_interval=100".split()
-    disks, kill = [tmp_path / disk for disk in disks], at_call(8, f"{name}.mix", "os._exit(137)", when=is_rank(lost))
-    killed = run_on(launcher, disks, *options, first=LIKE_A_GPU + kill if gpu else kill)[0]
+    disks = [tmp_path / disk for disk in disks]
+    kill = at_call(8, f"{name}.mix", "os._exit(137)", when=is_rank(lost))
+    killed = run_on_disks(launcher, disks, *options, first=LIKE_A_GPU + kill if gpu else kill)[0]
     del disks[lost], killed.errors[lost]
     assert sorted(killed.codes) == [1, 1, 137], killed.errors
     assert all(f"lost rank {lost} (process died)" in error for error in killed.errors), killed.errors
     step = max(steps_saved(disk)[-1] for disk in disks)
-    assert step in (7, 8)  # a worker may have got what it needed for the last one
-    left = [torch.load(path)["model"] for path in tmp_path.glob(f"?/run/checkpoint/*{step}-left/*.pt")]
-    for resumed in run_on(launcher, disks, *options, *STILL, "log.checkpoint_interval=1", code=0):
+    assert step in (7, 8)  # A worker may already have received what it needed for step 8.
+
+    emergency_models = [torch.load(path)["model"] for path in tmp_path.glob(f"?/run/checkpoint/*{step}-left/*.pt")]
+    for resumed in run_on_disks(launcher, disks, *options, *STILL, "log.checkpoint_interval=1", code=0):
         assert f"step-{step:09d}-left: step {step}\n" in resumed.errors[0]
         assert [metrics["step"] for metrics in resumed.metrics] == [5, 10, 12]
         times = [metrics["total_train_time_s"] for metrics in resumed.metrics]
         assert times == sorted(times)
         found = saved_states(resumed, step + 1)[0]["model"]
-        assert any(all(map(torch.equal, found.values(), model.values())) for model in left)
+        assert any(all(map(torch.equal, found.values(), model.values())) for model in emergency_models)
         assert not list(resumed.dir.glob("checkpoint/.*"))
 
 
 def test_worker_that_leaves_its_state_blames_no_living_one(launcher):
-    """Rank 2 dies in step 8. Rank 3 notices it, and writes for longer than it will wait for an answer of rank 1, which
-    waits for it in step 9."""
+    """Rank 2 dies in step 8. Rank 3 notices, and its emergency checkpoint takes longer than the liveness timeout.
+
+    Meanwhile rank 1 waits for rank 3 in step 9. All survivors must still name rank 2.
+    """
     first = at_call(8, "DecentDP.mix", "os._exit(137)", when=is_rank(2))
     first += at_call(1, "Checkpoints._save_in_emergency", "time.sleep(3)")
     run = launcher.run("log.checkpoint_interval=100", "log.eval_interval=100", n=4, nodes=4, first=first)
@@ -73,28 +79,28 @@ def test_worker_that_leaves_its_state_blames_no_living_one(launcher):
     assert [error.strip().endswith(": lost rank 2 (process died)") for error in run.errors] == [True, True, False, True]
 
 
-def test_worker_lost_in_an_evaluation_leaves_the_others_whole(launcher, tmp_path):
-    """They hold a half-summed mean at that moment, not their own parameters. That with most sequences leaves them."""
+def test_emergency_checkpoint_during_an_evaluation_holds_the_local_parameters(launcher, tmp_path):
+    """At that moment the model holds a partially summed mean. The worker with the largest batch saves its state."""
     options = ("train.global_batch_size=6", "train.shares=[1,1,4]", "train.n_steps=7", "log.eval_interval=5")
     kill = at_call(1, "DecentDP.averaged", "os._exit(137)", when=is_rank(1))
     killed = run_in(tmp_path, launcher, *options, "log.checkpoint_interval=100", n=3, first=kill)
     assert killed.codes == [1, 137, 1]
-    left = torch.load(tmp_path / "run/checkpoint/step-000000005-left/worker-00000.pt", weights_only=True)
-    whole = saved_states(launcher.compare_with(*options, "log.checkpoint_interval=5", n=3), 5)[2]["model"]
-    assert all(torch.equal(p, whole[name]) for name, p in left["model"].items())
+    emergency_state = torch.load(tmp_path / "run/checkpoint/step-000000005-left/worker-00000.pt", weights_only=True)
+    expected = saved_states(launcher.compare_with(*options, "log.checkpoint_interval=5", n=3), 5)[2]["model"]
+    assert all(torch.equal(p, expected[name]) for name, p in emergency_state["model"].items())
 
 
-def test_after_an_infinite_loss_no_worker_leaves_a_state(launcher, tmp_path):
-    spoil = at_call(8, "DecentDP.mix", "raise decent.errors.NonFiniteLoss('any words')", when=is_rank(1))
+def test_non_finite_loss_writes_no_emergency_checkpoint(launcher, tmp_path):
+    raise_non_finite = at_call(8, "DecentDP.mix", "raise decent.errors.NonFiniteLoss('any words')", when=is_rank(1))
     options = ("log.checkpoint_interval=5", "log.eval_interval=100")
-    assert run_in(tmp_path, launcher, *options, n=2, first=spoil).codes == [1, 1]
+    assert run_in(tmp_path, launcher, *options, n=2, first=raise_non_finite).codes == [1, 1]
     assert steps_saved(tmp_path) == [5]
     resumed = run_in(tmp_path, launcher, *options, n=2)
     assert re.search(r"Resumed from \S+step-000000005: step 5\n", resumed.errors[0])
 
 
 @pytest.mark.parametrize("error", ["AssertionError('the loss is not a scalar')", "RuntimeError('gloo is my cat')"])
-def test_wording_of_an_error_decides_nothing(launcher, tmp_path, error):
+def test_error_handling_does_not_depend_on_the_message_text(launcher, tmp_path, error):
     fail = at_call(8, "DecentDP.mix", f"raise {error}", when=is_rank(1))
     run = run_in(tmp_path, launcher, "log.eval_interval=100", n=2, first=fail, code=1)
 
