@@ -136,9 +136,9 @@ def cases_of(world):
     # The islands cover a node, half a node, several nodes, and the whole world.
     island_sizes = {(4, 4): (2, 4), (4, 2): (2,), (6, 3): (3,), (8, 2): (4,), (8, 4): (2,)}.get(world, ())
     shares = tuple(random.Random(str(world)).choices(range(1, 15), k=world[0]))
-    for name, comm_dtype, k, size in variants + [
-        (*variant, size) for size in island_sizes for variant in island_variants
-    ]:
+    variants += [(*variant, size) for size in island_sizes for variant in island_variants]
+
+    for name, comm_dtype, k, size in variants:
         # In float64, values near a rounding boundary round the same way as in the simulation.
         cases.append(Case(name, "accumadamw", comm_dtype, k, size, torch.float64, shares if k == 3 else ()))
     return cases

@@ -138,9 +138,8 @@ class Job:
     def metrics(self) -> list[dict[str, float]]:
         """Return the metrics of each evaluation that do not depend on timing."""
         lines = (self.run_dir / "metrics.jsonl").read_text().splitlines()
-        return [
-            {key: value for key, value in json.loads(line).items() if key in DETERMINISTIC_METRICS} for line in lines
-        ]
+        records = [json.loads(line) for line in lines]
+        return [{key: value for key, value in record.items() if key in DETERMINISTIC_METRICS} for record in records]
 
     def stop_steps(self) -> list[int]:
         """Return the steps after which the job saved a checkpoint and stopped on request."""

@@ -68,9 +68,8 @@ def test_old_driver_ends_a_custom_loop_unless_the_gpus_are_hidden(launcher, tmp_
     script = tmp_path / "script.py"
     script.write_text("from decent import World\nwith World.from_env().connected():\n    pass")
     for visible, code in (("0", 2), ("", 0)):
-        run = launcher.run(
-            train_py=script, first=f"{IMPORTS}fake_driver()", env={"CUDA_VISIBLE_DEVICES": visible}, code=code
-        )
+        env = {"CUDA_VISIBLE_DEVICES": visible}
+        run = launcher.run(train_py=script, first=f"{IMPORTS}fake_driver()", env=env, code=code)
         assert run.errors[0].count("\n") == (PIP_ADVICE in run.errors[0]) == (code == 2)
 
 

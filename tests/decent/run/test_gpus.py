@@ -6,7 +6,7 @@ from decent.run.gpus import peak_flops
 
 
 @pytest.mark.parametrize(
-    ("gpu", "tera"),
+    ("gpu", "teraflops"),
     [
         ("NVIDIA A100-SXM4-40GB", 312),
         ("NVIDIA A100 80GB PCIe", 312),
