@@ -54,7 +54,6 @@ def test_search_is_repeated_when_the_local_batch_grows(monkeypatch):
     gpu = FakeGPU(monkeypatch, estimate=25)
     monkeypatch.setattr(shares, "_time_pass", MagicMock())
     monkeypatch.setattr(World, "all_gather", lambda *_: [1, 5])  # This GPU is five times as fast as the other.
-    monkeypatch.setattr(World, "agree_on_errors", lambda *_: None)
     assert (start({}, shares="auto"), gpu.tried) == (25, [15, 25])
 
 
