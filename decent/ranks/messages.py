@@ -57,9 +57,9 @@ def _container_to_json(value: object) -> object:
         values = [getattr(value, name) for name in field_names]
         return {"record": [value_class.__module__, value_class.__qualname__, _to_json(values)]}
 
-    for tag, collection in COLLECTIONS.items():
-        if isinstance(value, collection):
-            return {tag: _to_json(list(value))}
+    if isinstance(value, tuple | set | frozenset):
+        tag = next(tag for tag, collection in COLLECTIONS.items() if isinstance(value, collection))
+        return {tag: _to_json(list(value))}
 
     raise TypeError(
         f"a {value_class.__name__} cannot be sent to other ranks, because messages are not pickled: "
