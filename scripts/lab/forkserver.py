@@ -9,7 +9,7 @@ and forks the workers of every run, with the environment variables that torchrun
 
 import gc
 import json
-import multiprocessing.connection
+import multiprocessing
 import os
 import runpy
 import sys
@@ -50,7 +50,7 @@ class ForkServers:
         self._store_port = FIRST_STORE_PORT
 
     def run(self, module: str, arguments: list[str]) -> bool:
-        """Run a module on all workers and return whether all succeeded. After a failure, close the lab."""
+        """Run a module on all workers and return whether all succeeded. A failure leaves the servers unusable."""
         self._store_port += 1
         replies = []
         for node_rank, server in enumerate(self._servers):
@@ -87,10 +87,8 @@ def start_fork_servers(lab: Lab, workers_per_node: int) -> Generator[ForkServers
     try:
         yield ForkServers(servers, workers_per_node)
     finally:
-        # This ends only nsenter, through which a server was started. The lab's end takes the servers and workers.
         for server in servers:
-            server.kill()
-            server.wait()
+            server.communicate()  # This closes the server's stdin, which ends it and its workers.
 
 
 def serve() -> None:
@@ -108,20 +106,27 @@ def serve() -> None:
         # As under torchrun, the store outlives the workers of all nodes: it stays until the next job arrives. It runs
         # a thread, so the old store is closed before the fork and the new one is opened after it.
         _store = None
-        workers = [fork.Process(target=_run_worker, args=(job, i), daemon=True) for i in range(job.workers_per_node)]
+        workers = [fork.Process(target=_run_worker, args=(job, i)) for i in range(job.workers_per_node)]
         for worker in workers:
             worker.start()
         if job.node_rank == 0:
             _store = TCPStore(STORE_HOST, job.store_port, is_master=True, wait_for_workers=False)
 
-        print(_wait_for(workers), flush=True)
+        exit_code = _wait_for(workers)
+        for worker in workers:
+            worker.kill()
+        print(exit_code, flush=True)
 
 
 def _wait_for(workers: Sequence[BaseProcess]) -> int:
     """Return 0 when all workers have succeeded, or the exit code of the first one that fails."""
-    running: dict[object, BaseProcess] = {worker.sentinel: worker for worker in workers}
+    running = {worker.sentinel: worker for worker in workers}
     while running:
-        for sentinel in multiprocessing.connection.wait([worker.sentinel for worker in running.values()]):
+        ready, _, _ = select([sys.stdin.fileno(), *running], [], [])
+        if sys.stdin.fileno() in ready:
+            return 1  # No job arrives during another one, so the client has closed the pipe.
+
+        for sentinel in ready:
             worker = running.pop(sentinel)
             worker.join()
             if worker.exitcode:
@@ -130,6 +135,7 @@ def _wait_for(workers: Sequence[BaseProcess]) -> int:
 
 
 def _run_worker(job: Job, local_rank: int) -> None:
+    """Run the job's module in a forked process, with the environment that torchrun would set."""
     os.environ.update(
         RANK=str(job.node_rank * job.workers_per_node + local_rank),
         WORLD_SIZE=str(job.n_nodes * job.workers_per_node),

@@ -1,0 +1,33 @@
+"""What `netlab.py compare` and its workers (emulated.py) tell each other about a block: a short timed run of a variant.
+
+This module does not import torch, so that `netlab.py --help` answers at once.
+"""
+
+from typing import NamedTuple
+
+
+class BlockSettings(NamedTuple):
+    """The input of a block, besides the configuration of train.py."""
+
+    variant: str
+    steps: int  # minimum number of timed steps
+    round: int  # how many blocks of this variant came before
+    sequence_ms: float  # forward and backward time per sequence
+    slowness: list[float]  # factor on that time for each node, or one for all nodes
+    straggler: float  # additional factor for one random worker per step
+    result_path: str  # where rank 0 writes the BlockResult, as JSON
+
+
+class BlockResult(NamedTuple):
+    """The output of a block. Times and traffic are means over the workers."""
+
+    step_ms: float
+    update_ms: float  # time of optimizer.step()
+    sent_mb: float  # per step, through a node's NIC
+    startup_mb: float  # before the first step, through a node's NIC
+    gossip_every: int | None  # with "auto", the value that was chosen; None for other backends than gossip
+
+
+def has_word(variant: str, word: str) -> bool:
+    """Return whether a variant's name contains a word, with any number: exp_moments8 has "exp" and "moments"."""
+    return any(part.rstrip("0123456789") == word for part in variant.split("_"))
