@@ -1,6 +1,8 @@
-"""bench.py loader and prepare: batches and the preparation of a corpus, against nanoGPT's ways.
+"""The data benchmarks of bench.py: batch loading and dataset preparation, each compared with nanoGPT's approach.
 
-python -m scripts.lab.corpora --input a.jsonl b.jsonl --out out/    # prepares a corpus as nanoGPT does
+As a script, this module prepares a dataset with nanoGPT's approach:
+
+    python -m scripts.lab.corpora --input a.jsonl b.jsonl --out out/
 """
 
 import argparse
@@ -16,7 +18,7 @@ import tempfile
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING
 
 import numpy as np
 import torch
@@ -28,35 +30,63 @@ from data.tokenizer import gpt2_encoding
 from scripts.lab.timing import Row, alternate, compare
 from scripts.run_files import read_run
 
+if TYPE_CHECKING:
+    from datasets import Dataset
+
 ROOT = Path(__file__).resolve().parents[2]
-CONTEXT_LENGTH, ROWS = 1024, 30  # shape of a worker's batch in config/gpt2-small.toml
+
+# The batch shape of config/gpt2-small.toml on 16 GPUs.
+CONTEXT_LENGTH = 1024
+ROWS = 30  # local batch size
+GLOBAL_BATCH_SIZE = 480
+
+QUICKSTART_VOCAB_SIZE = 4096
+N_INPUT_FILES = 8
+VAL_FRACTION = 0.0005
 
 
 def measure_loader(args: argparse.Namespace) -> list[Row]:
-    """Return batches against nanoGPT's, and the wait for them in a run of the quickstart."""
+    """Time loading a batch against nanoGPT's get_batch, and the time that a training run waits for its batches."""
     with tempfile.TemporaryDirectory() as name:
-        folder, steps = Path(name), itertools.count()
+        directory = Path(name)
         for split, n_tokens in (("train", args.tokens), ("val", 10_000)):
-            np.random.default_rng(0).integers(0, 4_096, n_tokens, dtype=np.uint16).tofile(folder / f"{split}.bin")
-        dataset = TokenDataset(folder, CONTEXT_LENGTH, seed=42)
-        arms = {
-            "nanoGPT": partial(nanogpt_get_batch, folder / "train.bin"),
-            "ours": lambda: dataset.batch("train", next(steps), slice(ROWS), 480),
+            tokens = np.random.default_rng(0).integers(0, QUICKSTART_VOCAB_SIZE, n_tokens, dtype=np.uint16)
+            tokens.tofile(directory / f"{split}.bin")
+
+        dataset = TokenDataset(directory, CONTEXT_LENGTH, seed=42)
+        steps = itertools.count()
+        variants = {
+            "nanoGPT": partial(nanogpt_get_batch, directory / "train.bin"),
+            "ours": lambda: dataset.batch("train", next(steps), slice(ROWS), GLOBAL_BATCH_SIZE),
         }
-        rows = compare(alternate(arms, args.rounds, per_block=100, warm_ups=30), base="nanoGPT")  # in memory by then
+        # The long warm-up brings the file's pages into memory.
+        times_s = alternate(variants, args.rounds, per_block=100, warm_ups=30)
+        rows = compare(times_s, base="nanoGPT")
+
         if args.steps:
-            command = f"-m torch.distributed.run --standalone --nproc_per_node={args.workers} train.py"
-            command += f" config/quickstart.toml log.run_name=run train.global_batch_size={8 * args.workers}"
-            command += f" train.n_steps={args.steps} train.lr_schedule.warmup_steps=0"
-            places = [f"data_dir={folder}", f"log_dir={folder}"]
-            subprocess.run([sys.executable, *command.split(), *places], cwd=ROOT, check=True)
-            last = read_run(folder / "run").evaluations[-1]
-            rows.append({"arm": "quickstart", "median ms": last["ms_per_step"], "waiting ms": last["data_wait_ms"]})
+            rows.append(_measure_data_wait(directory, n_workers=args.workers, n_steps=args.steps))
         return rows
 
 
+def _measure_data_wait(directory: Path, *, n_workers: int, n_steps: int) -> Row:
+    """Train the quick start's model on the dataset in a directory, and return its step time and wait for batches."""
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={n_workers}"]
+    overrides = [
+        f"data_dir={directory}",
+        f"log_dir={directory}",
+        "log.run_name=run",
+        f"train.global_batch_size={8 * n_workers}",
+        f"train.n_steps={n_steps}",
+        "train.lr_schedule.warmup_steps=0",
+    ]
+    subprocess.run([*torchrun, "train.py", "config/quickstart.toml", *overrides], cwd=ROOT, check=True)
+
+    metrics = read_run(directory / "run").evaluations[-1]
+    return {"arm": "quickstart", "median ms": metrics["ms_per_step"], "waiting ms": metrics["data_wait_ms"]}
+
+
 def nanogpt_get_batch(path: Path) -> tuple[Tensor, Tensor]:
-    """Return a batch as nanoGPT's train.py makes it: maps the file for each batch, and copies row by row."""
+    """Return a batch the way nanoGPT's train.py does: map the file again, and copy one sequence at a time."""
     data = np.memmap(path, dtype=np.uint16, mode="r")
     starts = torch.randint(len(data) - CONTEXT_LENGTH, (ROWS,))
     x = torch.stack([torch.from_numpy(data[i : i + CONTEXT_LENGTH].astype(np.int64)) for i in starts])
@@ -65,72 +95,98 @@ def nanogpt_get_batch(path: Path) -> tuple[Tensor, Tensor]:
 
 
 def measure_prepare(args: argparse.Namespace) -> list[Row]:
-    """Return the preparation of a corpus by nanoGPT's way and by ours, each in a fresh process, to the same bytes."""
-    gpt2_encoding()  # downloads its merges, if they are not there
+    """Time dataset preparation against nanoGPT's approach, in fresh processes, and check that the outputs match."""
+    gpt2_encoding()  # This downloads the tokenizer if necessary, so that the timed processes can run offline.
+
     with tempfile.TemporaryDirectory() as name:
-        texts, out, hashes = args.input or write_corpus(Path(name), args), Path(name, "out"), set()
+        inputs = args.input or write_corpus(Path(name), args)
+        out = Path(name, "out")
+        env = {**os.environ, "HF_DATASETS_CACHE": name, "HF_HUB_OFFLINE": "1"}
+        output_hashes = set()
 
-        def run(*command: str) -> None:
+        def run(module: str, *options: str) -> None:
             shutil.rmtree(out, ignore_errors=True)
-            env = os.environ | {"HF_DATASETS_CACHE": name, "HF_HUB_OFFLINE": "1"}  # GPT-2's merges are in HF_HOME
-            words = [sys.executable, "-m", *command, "--input", *texts, f"--out={out}"]
-            done = subprocess.run(words, cwd=ROOT, env=env, capture_output=True, text=True, check=False)
-            if done.returncode:
-                raise ValueError(f"{command[0]} failed: {done.stderr.strip().rpartition(chr(10))[2]}")
-            hashes.add(hashlib.sha256((out / "train.bin").read_bytes() + (out / "val.bin").read_bytes()).hexdigest())
+            command = [sys.executable, "-m", module, *options, "--input", *inputs, f"--out={out}"]
+            process = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, check=False)
+            if process.returncode != 0:
+                last_line = process.stderr.strip().rpartition("\n")[2]
+                raise ValueError(f"{module} failed: {last_line}")
 
-        ours = partial(run, "data.openwebtext.prepare", "--num-proc=2", "--val-fraction=0.0005")
-        times_s = alternate({"ours": ours, "nanoGPT": partial(run, "scripts.lab.corpora")}, args.rounds, warm_ups=0)
-        if len(hashes) > 1:
-            raise SystemExit("bench.py prepare: the outputs differ")
-        return compare(times_s, base="nanoGPT")
+            output = (out / "train.bin").read_bytes() + (out / "val.bin").read_bytes()
+            output_hashes.add(hashlib.sha256(output).hexdigest())
+
+        variants = {
+            "ours": partial(run, "data.openwebtext.prepare", "--num-proc=2", f"--val-fraction={VAL_FRACTION}"),
+            "nanoGPT": partial(run, "scripts.lab.corpora"),
+        }
+        times_s = alternate(variants, args.rounds, warm_ups=0)
+
+    if len(output_hashes) > 1:
+        raise SystemExit("bench.py prepare: the two approaches wrote different token files")
+    return compare(times_s, base="nanoGPT")
 
 
 def write_corpus(folder: Path, args: argparse.Namespace) -> list[str]:
-    """Write text of this machine to 8 .jsonl files, in documents that all differ."""
-    size, documents = args.document_bytes, dict[str, None]()
-    pieces = (text[i : i + size] for text in read_texts() for i in range(0, len(text), size))
-    while len(documents) < args.megabytes * 10**6 // size:
-        if not (piece := next(pieces, "")):
-            raise ValueError(f"this machine has only {len(documents) * size / 1e6:.0f} MB of text: see --megabytes")
-        documents[piece] = None
-    for i in range(8):
-        lines = (json.dumps({"text": text}) + "\n" for text in [*documents][i::8])
-        (folder / f"{i}.jsonl").write_text("".join(lines))
-    return [str(folder / f"{i}.jsonl") for i in range(8)]
+    """Write distinct documents of text found on this machine to .jsonl files, and return the files' paths."""
+    size = args.document_bytes
+    n_documents = args.megabytes * 10**6 // size
+    pieces = (text[start : start + size] for text in read_texts() for start in range(0, len(text), size))
+
+    distinct: dict[str, None] = {}  # Unlike a set, a dict keeps the order.
+    while len(distinct) < n_documents:
+        piece = next(pieces, None)
+        if piece is None:
+            found_mb = len(distinct) * size / 1e6
+            raise ValueError(f"found only {found_mb:.0f} MB of text on this machine: lower --megabytes, or use --input")
+        distinct[piece] = None
+    documents = list(distinct)
+
+    paths = [folder / f"{index}.jsonl" for index in range(N_INPUT_FILES)]
+    for index, path in enumerate(paths):
+        lines = [json.dumps({"text": text}) + "\n" for text in documents[index::N_INPUT_FILES]]
+        path.write_text("".join(lines))
+    return [str(path) for path in paths]
 
 
 def read_texts() -> Iterator[str]:
-    """Yield the State of the Union addresses, then sources and documentation."""
-    yield from itertools.chain(*read_addresses().values())
-    for place in ("purelib", "stdlib"):
-        for path in sorted(Path(sysconfig.get_path(place)).rglob("*")):
+    """Yield the State of the Union addresses, then the source and documentation files of this Python installation."""
+    for addresses in read_addresses().values():
+        yield from addresses
+
+    for location in ("purelib", "stdlib"):
+        for path in sorted(Path(sysconfig.get_path(location)).rglob("*")):
             if path.suffix in (".py", ".md", ".rst", ".txt"):
                 yield path.read_text("utf-8", errors="ignore")
 
 
 def prepare_as_nanogpt(paths: list[str], out: Path) -> None:
-    """Split a Hugging Face data set, map it to ids in two processes, and write these to memory-mapped files."""
+    """Load the files as a Hugging Face dataset, split it, tokenize it in two processes, and write the token files."""
     import datasets
 
     out.mkdir()
-    kind = "parquet" if paths[0].endswith(".parquet") else "json"
-    dataset: Any = datasets.load_dataset(kind, data_files=paths, split="train")
-    splits = dataset.train_test_split(test_size=0.0005, seed=2357, shuffle=True)
+    file_format = "parquet" if paths[0].endswith(".parquet") else "json"
+    dataset = datasets.load_dataset(file_format, data_files=paths, split="train")
+    assert isinstance(dataset, datasets.Dataset)
+
+    splits = dataset.train_test_split(test_size=VAL_FRACTION, seed=2357, shuffle=True)
     tokenized = splits.map(to_ids, remove_columns=["text"], num_proc=2)
-    for split, name in (("train", "train.bin"), ("test", "val.bin")):
-        write(tokenized[split], out / name)
+    write(tokenized["train"], out / "train.bin")
+    write(tokenized["test"], out / "val.bin")
 
 
-def to_ids(example: dict[str, str]) -> dict[str, Any]:
+def to_ids(example: dict[str, str]) -> dict[str, list[int] | int]:
+    """Return the token ids of a document, including the end-of-text token, and their number."""
     encoding = gpt2_encoding()
     ids = [*encoding.encode_ordinary(example["text"]), encoding.eot_token]
     return {"ids": ids, "len": len(ids)}
 
 
-def write(documents: Any, path: Path) -> None:
-    array = np.memmap(path, dtype=np.uint16, mode="w+", shape=int(np.sum(documents["len"], dtype=np.uint64)))
-    n_shards = min(1024, len(documents))  # val may have fewer documents; an empty shard cannot be concatenated
+def write(documents: "Dataset", path: Path) -> None:
+    """Concatenate tokenized documents into a memory-mapped file, in up to 1,024 shards."""
+    n_tokens = int(np.sum(documents["len"], dtype=np.uint64))
+    array = np.memmap(path, dtype=np.uint16, mode="w+", shape=n_tokens)
+    n_shards = min(1024, len(documents))  # The validation split can be small, and an empty shard would fail.
+
     start = 0
     for index in range(n_shards):
         shard = documents.shard(num_shards=n_shards, index=index, contiguous=True).with_format("numpy")
@@ -140,9 +196,13 @@ def write(documents: Any, path: Path) -> None:
     array.flush()
 
 
-if __name__ == "__main__":
-    parser = argparse.ArgumentParser()
-    parser.add_argument("--input", nargs="+")
-    parser.add_argument("--out", type=Path)
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("--input", nargs="+", required=True, help=".jsonl or .parquet files with a text column")
+    parser.add_argument("--out", type=Path, required=True, help="new directory for train.bin and val.bin")
     args = parser.parse_args()
     prepare_as_nanogpt(args.input, args.out)
+
+
+if __name__ == "__main__":
+    main()
