@@ -1,58 +1,77 @@
-"""Plan of a study: its arms, the settings to try, its seeds. Pure: the next runs follow from the results so far.
+"""The plan of a convergence study: its variants, hyperparameter grid and seeds.
 
-An arm is tuned on a grid of learning rates and embedding factors: from the middle it moves to the best of the four
-neighbours until none is better. So its optimum is bracketed, unless it lies on the edge of the grid. Then the arm runs
-there with fresh seeds, the same ones in all arms, and only these are reported.
+A plan is a TOML file with the keys of `Plan`, `Study` and `Arm` (a variant). Nothing here trains: the next runs are a
+pure function of the results so far.
+
+Each variant is tuned on a grid of learning rates and embedding learning-rate factors. The search starts in the middle
+and moves to the best of the four neighbors until none is better, so the optimum is bracketed unless it lies on the edge
+of the grid. The variant is then trained at that point with fresh seeds, the same for all variants. Only those runs are
+reported.
 """
 
 import math
 import re
 from pathlib import Path
 from statistics import mean, stdev
-from typing import Annotated, Any, NamedTuple
+from typing import Annotated, NamedTuple, NotRequired, TypedDict
 
 from pydantic import Field
 
 from config import Config, Count, Positive, Section, Seed, load_config
 
-AS_WELL = 0.02  # nats: largest upper end of the interval for "learns as well"
-T_95 = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)  # Student's t, for 2 to 10 seeds
+# A variant is on par with its reference if the confidence interval of the loss difference ends below this, in nats.
+AS_WELL = 0.02
+# Two-sided 95% quantiles of Student's t distribution, for 2 to 10 seeds.
+T_95 = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
 
-Settings = tuple[int, int]  # places in the grids of learning rates and of embedding factors
-Row = dict[str, str]  # of a table
+Settings = tuple[int, int]  # A grid point: the indices of a learning rate and of an embedding factor.
+Row = dict[str, str]  # A table row, by column heading.
 
 
 class Trial(NamedTuple):
-    """One training: `torchrun --nproc_per_node=WORKERS -m PROGRAM CONFIG SET`."""
+    """One training run: `torchrun --nproc_per_node=WORKERS -m PROGRAM CONFIG SET`."""
 
     workers: int
-    set: str
-    per_node: int = 1  # workers
+    set: str  # configuration overrides, sorted
+    per_node: int = 1  # workers per node
     program: str = "train"
-    race: str = ""  # bandwidth of each node's link and minutes, as "10mbit 5"; "" means no limits
+    race: str = ""  # for a wall-clock comparison, the link bandwidth and the minutes to train, such as "10mbit 5"
 
 
-Results = dict[Trial, dict[str, Any]]  # "val_loss" in nats per token, inf after a divergence, and more
+class Result(TypedDict):
+    """The outcome of a trial. A line of a results file holds these keys and the fields of the Trial."""
+
+    val_loss: float  # in nats per token; inf if the run diverged
+    n_steps: NotRequired[int]
+    consensus_distance: NotRequired[float]
+    curve: NotRequired[list[tuple[float, float]]]  # (minutes, validation loss) in a wall-clock comparison
+
+
+Results = dict[Trial, Result]
 
 
 class Arm(Section):
+    """A variant of a study."""
+
     name: str
-    set: str = ""  # keys of the configuration, as on train.py's command line
-    workers: Count | None = None  # None means the study's
-    per_node: Count | None = None  # the same for the workers of a node
-    program: str = "train"  # or a module that changes train.py, as scripts.lab.powersgd
-    against: str | None = None  # arm for the paired difference; None means the study's first
-    tuned_as: str | None = None  # arm whose best settings this one takes, where it would take too long to tune
-    outer: dict[str, float] | None = None  # DiLoCo's steps in older plans
+    set: str = ""  # configuration overrides, as on train.py's command line
+    workers: Count | None = None  # default: the study's
+    per_node: Count | None = None  # default: the study's
+    program: str = "train"  # or a module that customizes train.py, such as scripts.lab.powersgd
+    against: str | None = None  # reference variant for the paired difference; default: the study's first
+    tuned_as: str | None = None  # variant whose best grid point is reused, where tuning would take too long
+    outer: dict[str, float] | None = None  # legacy spelling of DiLoCo's train.outer_* keys
 
 
 class Study(Section):
+    """A set of variants that are tuned on one grid and reported in one table."""
+
     title: str
     workers: Count
-    per_node: Count = 1  # workers of a node, for topologies and islands that know nodes
-    set: str = ""  # keys for all arms
-    races: tuple[str, ...] = Field(default=("",), strict=False)  # each arm trains in each of them: see Trial
-    picture: str | None = None  # of the races, relative to the plan
+    per_node: Count = 1  # workers per node, which matters for islands and node-aware topologies
+    set: str = ""  # configuration overrides for all variants
+    races: tuple[str, ...] = Field(default=("",), strict=False)  # wall-clock comparisons; see Trial.race
+    picture: str | None = None  # path of the plot of the wall-clock comparisons, relative to the plan
     lr: Annotated[list[Positive], Field(min_length=1)]
     embedding_lr_factor: Annotated[list[Positive], Field(min_length=1)]
     tuning_seed: Seed
@@ -60,101 +79,173 @@ class Study(Section):
     arms: Annotated[list[Arm], Field(min_length=1)]
 
     def trial(self, arm: Arm, settings: Settings, seed: int, race: str = "") -> Trial:
-        lr, factor = self.lr[settings[0]], self.embedding_lr_factor[settings[1]]
-        rates = f"train.lr_schedule.lr={lr:g} train.lr_schedule.eta_min={lr / 10:g}"
-        keys = f"{rates} train.optim.embedding_lr_factor={factor:g} {self.set} {arm.set} train.seed={seed}"
-        workers, per_node = arm.workers or self.workers, arm.per_node or self.per_node
-        return Trial(workers, sort_keys(keys, arm.outer), per_node, arm.program, race)
+        """Return the run of a variant at one grid point with one seed."""
+        lr_index, factor_index = settings
+        lr = self.lr[lr_index]
+
+        # Later overrides win, so a study or a variant can replace the values of the grid.
+        overrides = [
+            f"train.lr_schedule.lr={lr:g}",
+            f"train.lr_schedule.eta_min={lr / 10:g}",
+            f"train.optim.embedding_lr_factor={self.embedding_lr_factor[factor_index]:g}",
+            self.set,
+            arm.set,
+            f"train.seed={seed}",
+        ]
+        return Trial(
+            workers=arm.workers or self.workers,
+            set=sort_keys(" ".join(overrides), arm.outer),
+            per_node=arm.per_node or self.per_node,
+            program=arm.program,
+            race=race,
+        )
 
     def tune(self, arm: Arm, results: Results) -> tuple[Settings, list[Trial]]:
-        """Return the best settings so far, and the runs that must tell whether a neighbour is better."""
-        arm = next((other for other in self.arms if other.name == arm.tuned_as), arm)
+        """Return the best grid point so far, and the runs that are needed to continue the search."""
+        tuned_arm = next((other for other in self.arms if other.name == arm.tuned_as), arm)
         best = (len(self.lr) // 2, len(self.embedding_lr_factor) // 2)
-        while True:
-            i, j = best
-            cross = [(i, j), (i - 1, j), (i + 1, j), (i, j - 1), (i, j + 1)]
-            cross = [(i, j) for i, j in cross if i in range(len(self.lr)) and j in range(len(self.embedding_lr_factor))]
-            trials = {settings: self.trial(arm, settings, self.tuning_seed) for settings in cross if len(cross) > 1}
-            if missing := [trial for trial in trials.values() if trial not in results]:
+
+        while neighbors := self._neighbors(best):
+            trials = {point: self.trial(tuned_arm, point, self.tuning_seed) for point in [best, *neighbors]}
+            missing = [trial for trial in trials.values() if trial not in results]
+            if missing:
                 return best, missing
-            nearby = min(trials, key=lambda settings: results[trials[settings]]["val_loss"], default=best)
-            if nearby == best:  # the first of equals, so that this ends
-                return best, []
-            best = nearby
+
+            # min() returns the first of equal values, so the search stops on a tie.
+            losses = {point: results[trial]["val_loss"] for point, trial in trials.items()}
+            winner = min(losses, key=losses.__getitem__)
+            if winner == best:
+                break
+            best = winner
+        return best, []
+
+    def _neighbors(self, point: Settings) -> list[Settings]:
+        i, j = point
+        candidates = [(i - 1, j), (i + 1, j), (i, j - 1), (i, j + 1)]
+        return [(i, j) for i, j in candidates if 0 <= i < len(self.lr) and 0 <= j < len(self.embedding_lr_factor)]
 
     def final_trials(self, arm: Arm, results: Results) -> list[Trial]:
-        """Return the runs of a tuned arm that are reported."""
+        """Return the runs that are reported for a tuned variant."""
         best, _ = self.tune(arm, results)
         return [self.trial(arm, best, seed, race) for race in self.races for seed in self.seeds]
 
     def next_trials(self, arm: Arm, results: Results) -> list[Trial]:
-        """Return the runs that an arm needs now: to be tuned, then with all seeds; [] when it is complete."""
-        return self.tune(arm, results)[1] or [t for t in self.final_trials(arm, results) if t not in results]
+        """Return the runs that a variant needs next: first for tuning, then with all seeds, and none at the end."""
+        _, tuning_trials = self.tune(arm, results)
+        if tuning_trials:
+            return tuning_trials
+        return [trial for trial in self.final_trials(arm, results) if trial not in results]
 
     def table(self, results: Results) -> list[Row]:
-        """Return a row for each arm of a finished study, else []."""
+        """Return one row per variant, or no rows if the study is unfinished or has too few seeds for statistics."""
         if any(self.next_trials(arm, results) for arm in self.arms):
             return []
-        losses = {arm.name: [results[t]["val_loss"] for t in self.final_trials(arm, results)] for arm in self.arms}
-        if self.races != ("",):
-            cells = {name: [f"{loss:.2f}" for loss in own] for name, own in losses.items()}
-            return [{"": name, **dict(zip(map(in_words, self.races), own, strict=True))} for name, own in cells.items()]
-        return [self._row(arm, losses, self.tune(arm, results)[0]) for arm in self.arms if len(self.seeds) > 1]
 
-    def _row(self, arm: Arm, losses: dict[str, list[float]], best: Settings) -> Row:
-        """Return an arm's settings and losses, and their difference to its reference's, paired by seed."""
-        own, references = losses[arm.name], {self.arms[0].name, *(other.against for other in self.arms)}
-        lr, factor = [
-            f"{grid[i]:g}" + (" (edge)" if len(grid) > 1 and i in (0, len(grid) - 1) else "")
-            for grid, i in zip((self.lr, self.embedding_lr_factor), best, strict=True)
-        ]
-        row = {"arm": re.sub(r"([][|*])", r"\\\1", arm.name), "lr": lr, "embedding x": factor}
-        row |= {"loss (sd)": f"{mean(own):.3f} ({stdev(own):.3f})", "difference": "reference", "as well": ""}
-        if arm.name not in references:
-            differences = [a - b for a, b in zip(own, losses[arm.against or self.arms[0].name], strict=True)]
-            interval = T_95[min(len(own), 10) - 2] * stdev(differences) / math.sqrt(len(own))
-            row["difference"] = f"{mean(differences):+.3f} ± {interval:.3f}"
-            row["as well"] = "yes" if mean(differences) + interval < AS_WELL else "no"
+        losses = {}
+        for arm in self.arms:
+            losses[arm.name] = [results[trial]["val_loss"] for trial in self.final_trials(arm, results)]
+
+        is_wall_clock_comparison = self.races != ("",)
+        if is_wall_clock_comparison:
+            return [self._wall_clock_row(arm, losses[arm.name]) for arm in self.arms]
+        if len(self.seeds) < 2:
+            return []
+        return [self._convergence_row(arm, losses, results) for arm in self.arms]
+
+    def _wall_clock_row(self, arm: Arm, losses: list[float]) -> Row:
+        row = {"variant": arm.name}
+        for race, loss in zip(self.races, losses, strict=True):
+            row[in_words(race)] = f"{loss:.2f}"
+        return row
+
+    def _convergence_row(self, arm: Arm, losses: dict[str, list[float]], results: Results) -> Row:
+        """Return a variant's hyperparameters and loss, and its difference from its reference, paired by seed."""
+        (lr_index, factor_index), _ = self.tune(arm, results)
+        arm_losses = losses[arm.name]
+        row = {
+            "variant": re.sub(r"([][|*])", r"\\\1", arm.name),  # escaped for Markdown
+            "lr": _format_grid_value(self.lr, lr_index),
+            "embedding factor": _format_grid_value(self.embedding_lr_factor, factor_index),
+            "loss (sd)": f"{mean(arm_losses):.3f} ({stdev(arm_losses):.3f})",
+        }
+
+        default_reference = self.arms[0].name
+        is_reference = arm.name == default_reference or any(other.against == arm.name for other in self.arms)
+        if is_reference:
+            return {**row, "difference": "reference", "on par": ""}
+
+        reference_losses = losses[arm.against or default_reference]
+        differences = [loss - reference for loss, reference in zip(arm_losses, reference_losses, strict=True)]
+        half_width = _confidence_half_width(differences)
+        row["difference"] = f"{mean(differences):+.3f} ± {half_width:.3f}"
+        row["on par"] = "yes" if mean(differences) + half_width < AS_WELL else "no"
         return row
 
 
 class Plan(Section):
-    config: str  # configuration of all runs, relative to the plan
+    """The contents of a plan file."""
+
+    config: str  # path of the base configuration of all runs, relative to the plan
     studies: dict[str, Study]
 
 
+def _format_grid_value(grid: list[float], index: int) -> str:
+    is_on_edge = len(grid) > 1 and index in (0, len(grid) - 1)
+    return f"{grid[index]:g} (edge)" if is_on_edge else f"{grid[index]:g}"
+
+
+def _confidence_half_width(samples: list[float]) -> float:
+    """Return the half-width of the 95% t interval of the mean. Above 10 samples, it is slightly too wide."""
+    t = T_95[min(len(samples), 10) - 2]
+    return t * stdev(samples) / math.sqrt(len(samples))
+
+
 def sort_keys(keys: str, outer: dict[str, float] | None = None) -> str:
-    """Return keys of the configuration, the last value of each, in one order. outer: DiLoCo's steps in older files."""
-    values = dict(key.split("=", 1) for key in keys.split())
+    """Return overrides in a canonical form: sorted, with the last value of each key. `outer` is Arm.outer."""
+    values = dict(override.split("=", 1) for override in keys.split())
+
     if outer:
-        values |= {"train.backend": "diloco"} | ({"train.comm_dtype": "int8"} if outer.get("bits") == 8 else {})
-        values |= {f"train.outer_{name}": f"{outer[name]:g}" for name in ("every", "lr", "momentum")}
+        values["train.backend"] = "diloco"
+        if outer.get("bits") == 8:
+            values["train.comm_dtype"] = "int8"
+        for name in ("every", "lr", "momentum"):
+            values[f"train.outer_{name}"] = f"{outer[name]:g}"
+
     return " ".join(f"{key}={value}" for key, value in sorted(values.items()))
 
 
 def in_words(race: str) -> str:
-    """Return "30 Mbit/s, 5 min" for "30mbit 5"."""
-    return re.sub("([kmg])bit (.*)", lambda found: f" {found[1].upper()}bit/s, {found[2]} min", race.lower())
+    """Return a label such as "30 Mbit/s, 5 min" for "30mbit 5"."""
+    return re.sub("([kmg])bit (.*)", lambda match: f" {match[1].upper()}bit/s, {match[2]} min", race.lower())
 
 
 def read_plan(path: Path) -> tuple[Plan, Path]:
-    """Return the plan in a TOML file, checked whole, and the path of its configuration."""
+    """Return the plan in a TOML file and the path of its base configuration. All variants are validated."""
     plan = Plan.read(path)
     config = path.parent / plan.config
-    for name, study in plan.studies.items():
-        names = [arm.name for arm in study.arms]
+
+    for study_name, study in plan.studies.items():
         for arm in study.arms:
             try:
                 configure(config, study.trial(arm, (0, 0), study.tuning_seed))
-                if names.count(arm.name) > 1 or not {arm.against, arm.tuned_as} <= {*names, None}:
-                    raise ValueError("names must differ, and against and tuned_as must be among them")
+                _check_names(study, arm)
             except ValueError as error:
-                raise ValueError(f'{path}: studies.{name}, arm "{arm.name}": {error}') from None
+                raise ValueError(f'{path}: studies.{study_name}, variant "{arm.name}": {error}') from None
     return plan, config
 
 
+def _check_names(study: Study, arm: Arm) -> None:
+    names = [other.name for other in study.arms]
+    if names.count(arm.name) > 1:
+        raise ValueError("the study has several variants with this name: rename one")
+
+    for key, name in (("against", arm.against), ("tuned_as", arm.tuned_as)):
+        if name is not None and name not in names:
+            raise ValueError(f'{key} = "{name}" is not a variant of this study: use one of {names}')
+
+
 def configure(config: Path, trial: Trial) -> Config:
-    """Return a trial's configuration."""
+    """Return the configuration of a trial. Raise ValueError if it is invalid for the trial's number of workers."""
     cfg = load_config(config, trial.set.split())
-    cfg.train.n_micro_batches(trial.workers)
+    cfg.train.n_micro_batches(trial.workers)  # This raises if the global batch size is not divisible.
     return cfg
