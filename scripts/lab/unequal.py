@@ -1,11 +1,10 @@
-"""train.py on machines of unequal speed: each worker also sleeps for every sequence that it computes.
+"""train.py on emulated heterogeneous hardware: each worker also sleeps for a fixed time per training sequence.
 
 torchrun --nproc_per_node=4 -m scripts.lab.unequal docs/results/small.toml train.shares=auto
 """
 
 import sys
 import time
-from typing import Any
 
 from torch import Tensor
 
@@ -13,16 +12,16 @@ import train
 from decent import World
 from model import GPT
 
-SLEEP_MS = (25, 35, 58, 175)  # for a sequence: 1, 1.4, 2.3 and 7 times as long
+SLEEP_MS = (25, 35, 58, 175)  # Per sequence, by rank. The ratios are 1 : 1.4 : 2.3 : 7.
 
 
 class SlowGPT(GPT):
-    def forward(self, idx: Tensor, targets: Tensor | None = None) -> Any:
+    def forward(self, idx: Tensor, targets: Tensor | None = None) -> tuple[Tensor | None, Tensor | None]:
         if self.training:
-            time.sleep(1e-3 * len(idx) * SLEEP_MS[World.from_env().rank % len(SLEEP_MS)])
+            sequence_ms = SLEEP_MS[World.from_env().rank % len(SLEEP_MS)]
+            time.sleep(len(idx) * sequence_ms / 1000)
         return super().forward(idx, targets)
 
 
 if __name__ == "__main__":
-    train.GPT = SlowGPT
-    sys.exit(train.main())
+    sys.exit(train.main(model_class=SlowGPT))
