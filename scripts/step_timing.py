@@ -1,104 +1,133 @@
-"""Times the compute of a training step on random tokens, with train.py's own forward and backward pass."""
+"""Single training steps on random tokens, timed part by part, for bench.py and profile_cluster.py.
+
+These scripts need one step at a time, without a run directory and without other ranks, which train.py's loop does not
+offer. `Trainer` therefore calls train.py's functions in the loop's order. A test checks that both give the same
+weights.
+"""
 
 import math
 import time
 from collections.abc import Callable
-from contextlib import nullcontext
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
 from torch import Tensor, nn
 
-from config import Config
+from config import Config, OptimConfig
 from data.loader import WindowDataset
 from decent import World
 from decent.run.device import mixed_precision
 from decent.run.rows import choose_rows
-from decent.runtime_model import Floats
 from model import GPT
 from optim import build_optimizer
-from train import forward_and_backward  # noqa: TID251
+from train import data_parallel, forward_and_backward  # noqa: TID251
 
-PARTS = ("data", "forward", "backward", "update")
+PARTS = ("data", "forward", "backward", "clip", "mix", "optimizer", "exchange")
 
 
 class RandomTokens(WindowDataset):
-    """A dataset of uniformly random tokens."""
+    """A synthetic dataset of uniformly random tokens."""
 
     def make_windows(self, split: str, numbers: np.ndarray) -> np.ndarray:
-        return np.random.default_rng(numbers).integers(self.vocab_size, size=(len(numbers), self.context_length + 1))
+        rng = np.random.default_rng(numbers)
+        return rng.integers(self.vocab_size, size=(len(numbers), self.context_length + 1))
 
 
 class Alone(nn.Module):
-    """A data-parallel wrapper that never communicates."""
-
-    no_sync = mix = exchange = nullcontext
+    """A backend that does not communicate."""
 
     def __init__(self, module: nn.Module) -> None:
         super().__init__()
         self.module = module
 
-    def forward(self, *args: Tensor) -> object:
+    def forward(self, *args: Tensor) -> tuple[Tensor | None, Tensor]:
         return self.module(*args)
 
+    def no_sync(self) -> AbstractContextManager[None]:
+        return nullcontext()
 
-class LocalTrainer:
-    """One worker that trains on its share of the batch without communicating."""
+    def mix(self) -> None:
+        pass
 
-    def __init__(self, cfg: Config, world: World) -> None:
-        train = cfg.train
+    def exchange(self) -> None:
+        pass
+
+
+class Trainer:
+    """The model, optimizer and batches of one worker.
+
+    Args:
+        kind: GPT, or another model class with the same interface, which is then trained with AdamW.
+        alone: skip the configured backend, so that the worker does not communicate.
+    """
+
+    def __init__(self, kind: type[nn.Module], cfg: Config, world: World, *, alone: bool = False) -> None:
+        self.cfg = cfg.train
         self.world = world
-        self.grad_norm_clip = train.grad_norm_clip
-        self.autocast, self.scaler = mixed_precision(world, train.amp)
+        self.autocast, self.scaler = mixed_precision(world, cfg.train.amp)
 
-        gpt = GPT(cfg.model, train.context_length).to(world.device)
-        self.optimizer = build_optimizer(gpt, train.optim, lr=1e-4, compile=train.compile)
-        if train.compile:
-            gpt.compile(dynamic=False)
+        self.module: Any = kind(cfg.model, cfg.train.context_length).to(world.device)
+        optim_cfg = cfg.train.optim if kind is GPT else OptimConfig(name="adamw")
+        self.optimizer = build_optimizer(self.module, optim_cfg, lr=1e-4, compile=cfg.train.compile)
 
-        # The timing hooks go on the wrapper, which is not compiled. It stands in for a real backend, hence Any.
-        self.model: Any = Alone(gpt)
+        if alone:
+            # time_parts() puts its hooks on the wrapper, because hooks on the module would be compiled with it.
+            self.model: Any = Alone(self.module)
+            if cfg.train.compile:
+                self.module.compile(dynamic=False)
+        else:
+            self.model = data_parallel(self.module, cfg, world, self.optimizer)
 
-        dataset = RandomTokens(train.context_length, train.seed, vocab_size=cfg.model.vocab_size)
-        self.micro_batch_size = choose_rows(cfg, world, self.model, dataset, self.autocast, {})
-        batch_size = train.global_batch_size
+        dataset = RandomTokens(cfg.train.context_length, cfg.train.seed, vocab_size=cfg.model.vocab_size)
+        self.rows = choose_rows(cfg, world, self.model, dataset, self.autocast, {})  # the micro-batch size
+        batch_size = cfg.train.global_batch_size
         self.batches = dataset.batches("train", range(10**9), world.rows(batch_size), batch_size, device=world.device)
 
     def step(self, lap: Callable[[str], None] = lambda part: None) -> None:
-        """Train for one step, calling `lap` with the name of each part as it ends."""
+        """Train for one step, and call `lap` with the name of each part when that part ends."""
         x, y = next(self.batches)
         lap("data")
 
         self.optimizer.zero_grad()
-        n_micro_batches = math.ceil(len(x) / self.micro_batch_size)
-        forward_and_backward(self.model, x, y, n_micro_batches, self.autocast, self.scaler, len(x))
+        grad_accum_steps = math.ceil(len(x) / self.rows)
+        forward_and_backward(self.model, x, y, grad_accum_steps, self.autocast, self.scaler, len(x))
         lap("backward")
 
         self.scaler.unscale_(self.optimizer)
-        if self.grad_norm_clip:
-            nn.utils.clip_grad_norm_(self.model.parameters(), self.grad_norm_clip)
+        if self.cfg.grad_norm_clip:
+            nn.utils.clip_grad_norm_(self.module.parameters(), self.cfg.grad_norm_clip)
+        lap("clip")
+
+        self.model.mix()
+        lap("mix")
+
         self.scaler.step(self.optimizer)
-        lap("update")
         self.scaler.update()
+        lap("optimizer")
 
-    def time_parts(self, n_steps: int) -> dict[str, Floats]:
-        """Return the seconds that each of PARTS takes in each step. The device is synchronized between parts."""
-        times_s = {part: np.zeros(n_steps) for part in PARTS}
-        step = 0
-        last_lap_s = time.perf_counter()
+        self.model.exchange()
+        lap("exchange")
 
-        def lap(part: str) -> None:
-            nonlocal last_lap_s
-            self.world.synchronize()
-            now_s = time.perf_counter()
-            times_s[part][step] += now_s - last_lap_s
-            last_lap_s = now_s
 
-        # With gradient accumulation, the start of a forward pass is the end of the previous backward pass.
-        with (
-            self.model.register_forward_pre_hook(lambda *_: lap("backward")),
-            self.model.register_forward_hook(lambda *_: lap("forward")),
-        ):
-            for step in range(n_steps):  # noqa: B007 (lap reads it)
-                self.step(lap)
-        return times_s
+def time_parts(trainer: Trainer, n_steps: int) -> dict[str, np.ndarray]:
+    """Return the seconds that each part takes in each step. The device is synchronized after every part."""
+    times_s = {part: np.zeros(n_steps) for part in PARTS}
+    step = 0
+    lap_start_s = time.perf_counter()
+
+    def lap(part: str) -> None:
+        nonlocal lap_start_s
+        trainer.world.synchronize()
+        now_s = time.perf_counter()
+        times_s[part][step] += now_s - lap_start_s
+        lap_start_s = now_s
+
+    # With gradient accumulation, each forward pass follows the backward pass of the previous micro-batch.
+    before_forward = trainer.model.register_forward_pre_hook(lambda *_: lap("backward"))
+    after_forward = trainer.model.register_forward_hook(lambda *_: lap("forward"))
+    with before_forward, after_forward:
+        while step < n_steps:
+            trainer.step(lap)
+            step += 1
+    return times_s

@@ -1,6 +1,6 @@
 """Losing a worker on a slow link, where a message is nearly always half sent. The nodes are network namespaces.
 
-N_FAULTS=60 pytest -m slow tests/test_slow_links.py -s      # more than the usual sample
+Set N_FAULTS to inject more random faults than the usual sample.
 """
 
 import os
