@@ -91,7 +91,8 @@ def _log_settings(
 ) -> None:
     """Log the optimizer's settings, and any key that the user has changed but that this optimizer does not use."""
     arguments = ", ".join(f"{name}={value}" for name, value in cfg if name in used_keys)
-    line = f"{class_name}({arguments}); token embedding: lr x {cfg.embedding_lr_factor:g}, betas={embedding_betas}"
+    embedding = f"token embedding: lr x {cfg.embedding_lr_factor:g}, betas={embedding_betas}"
+    line = f"Optimizer: {class_name}({arguments}); {embedding}"
 
     changed_keys = cfg.model_dump(exclude_defaults=True, exclude=_UNIVERSAL_KEYS)
     ignored_keys = sorted(name for name in changed_keys if name not in used_keys)

@@ -70,7 +70,7 @@ def measure_loader(args: argparse.Namespace) -> list[Row]:
 
 def _measure_data_wait(directory: Path, *, n_workers: int, n_steps: int) -> Row:
     """Train the quick start's model on the dataset in a directory, and return its step time and wait for batches."""
-    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", f"--nproc_per_node={n_workers}"]
+    torchrun = [sys.executable, "-m", "decent", "launch", f"--nproc_per_node={n_workers}"]
     overrides = [
         f"data_dir={directory}",
         f"log_dir={directory}",

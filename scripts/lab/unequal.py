@@ -1,6 +1,6 @@
 """train.py on emulated heterogeneous hardware: each worker also sleeps for a fixed time per training sequence.
 
-torchrun --nproc_per_node=4 -m scripts.lab.unequal docs/results/small.toml train.shares=auto
+python -m decent launch --nproc_per_node=4 -m scripts.lab.unequal docs/results/small.toml train.shares=auto
 """
 
 import sys

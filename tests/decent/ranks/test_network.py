@@ -1,6 +1,8 @@
 """How nodes choose a network interface. Ranks are threads here; tests/test_two_machines.py uses real nodes."""
 
 import os
+import subprocess
+import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
@@ -12,6 +14,7 @@ import torch.distributed as dist
 from decent import PeerError, World
 from decent.ranks import network, rendezvous
 from decent.ranks.store import ask_all
+from tests.launcher import ROOT
 
 
 def on_two_nodes(function):
@@ -89,3 +92,8 @@ def test_older_nccl_backend_is_kept_unless_the_user_chooses(monkeypatch, users_c
     with World(0, 1, 0, 1, torch.device("cuda", 0)).connected():
         pass
     assert seen == [expected]
+
+
+def test_deprecated_module_of_torch_may_be_gone():
+    program = "import sys; sys.modules['torch.distributed.nn.functional'] = None; import decent.ranks.rendezvous"
+    subprocess.run([sys.executable, "-c", program], check=True, cwd=ROOT)
