@@ -1,4 +1,4 @@
-"""What `netlab.py compare` and its workers (emulated.py) tell each other about a block: a short timed run of a variant.
+"""The input and output of a block: one short timed run of a variant in `netlab.py compare`.
 
 This module does not import torch, so that `netlab.py --help` answers at once.
 """

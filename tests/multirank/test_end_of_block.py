@@ -1,5 +1,7 @@
 """Models that outlive the `World.connected` block. This file is also the script that each worker runs."""
 
+import os
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -7,6 +9,7 @@ import torch
 from torch import nn
 
 from decent import AllReduceDP, DecentDP, StopRequest, World
+from tests.launcher import free_port
 
 X = torch.ones(3, 4)
 
@@ -29,9 +32,19 @@ def take_step(model):
     model.exchange()
 
 
-def test_no_gloo_thread_outlives_the_block(launcher):
+def thread_names():
+    names = []
+    for thread_id in os.listdir("/proc/self/task"):
+        with suppress(OSError):  # The thread has just ended.
+            names.append(Path(f"/proc/self/task/{thread_id}/comm").read_text())
+    return names
+
+
+@pytest.mark.parametrize("store_is_the_agents", [True, False])
+def test_no_gloo_thread_outlives_the_block(launcher, store_is_the_agents):
     """A thread that frees a tensor during interpreter shutdown would abort the process."""
-    launcher.run(n=2, train_py=Path(__file__), code=0)
+    own_store = f"os.environ.update(TORCHELASTIC_USE_AGENT_STORE='False', MASTER_PORT='{free_port()}')"
+    launcher.run(n=2, train_py=Path(__file__), first="" if store_is_the_agents else own_store, code=0)
 
 
 if __name__ == "__main__":
@@ -50,8 +63,7 @@ if __name__ == "__main__":
                 take_step(model)
                 stop.agreed(1)
 
-        threads = [path.read_text() for path in Path("/proc/self/task").glob("*/comm")]
-        assert not [name for name in threads if "gloo" in name]
+        assert not [name for name in thread_names() if "gloo" in name]
         for model in models:
             unwrapped = nn.Linear(4, 4)
             unwrapped.load_state_dict(model.module.state_dict())
