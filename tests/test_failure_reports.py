@@ -45,3 +45,16 @@ def test_checkpoint_that_a_run_started_from_beats_an_early_emergency_checkpoint(
 
     resumed = run_in(tmp_path, launcher, f"checkpoint={source}", n=2, code=0)
     assert f"Resumed from {source}: step 5" in resumed.errors[0]
+
+
+def test_rank_of_an_older_version_is_named_at_once(launcher):
+    """It would never open the links on which newer ranks wait."""
+    older = """
+if env["RANK"] == "1":
+    store = torch.distributed.TCPStore("127.0.0.1", int(env["MASTER_PORT"]))
+    store.set("restart_0/block_0/device/1", '["cpu", "", "host has no GPU"]')
+    os._exit(0)
+"""
+    run = launcher.run(n=2, first=older, timeout_s=30)
+    assert run.codes == [2, 0], run.errors
+    assert "rank 1 runs another version of this program" in run.errors[0]
