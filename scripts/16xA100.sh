@@ -3,13 +3,13 @@
 #   mkdir -p log
 #   sbatch -A PROJECT scripts/16xA100.sh $(which torchrun) config/gpt2-small.toml [KEY=VALUE ...]
 # Without log/, SLURM fails the job before this script starts, and leaves no output that says why.
-# The output goes to log/<job id>.out, and the run's files to log/<job id>/. Two days suffice for 600,000 steps on A100s.
+# The output goes to log/<job id>.out, and the run's files to log/<job id>/. Two days should suffice for 600,000 steps.
 #
 # Options on the command line override the #SBATCH lines, and the run adapts:
 #   sbatch -A PROJECT --nodes=2 --gpus-per-node=A100:2 --cpus-per-task=16 --time=1:00:00 scripts/16xA100.sh ...
 #
 # Submit a long run only once. Five minutes before the time limit (--signal), the workers save a checkpoint and the job
-# requeues itself. So --time must be well above five minutes. For less, change both: --time=5:00 --signal=B:USR1@60.
+# requeues itself. So --time must be well above five minutes. For a shorter job: --time=5:00 --signal=B:USR1@60.
 #SBATCH --job-name=gpt2-small
 #SBATCH --nodes=4
 #SBATCH --ntasks-per-node=1

@@ -30,7 +30,7 @@ together, in one line. [The method](method.md) explains the concepts behind the 
 | Set a key in a table | `train.optim.name=muon` (strings need no quotes) |
 | Set a list | `train.shares=3,1` or `"train.shares=[3, 1]"` |
 | Restore a key's default | `train.micro_batch_size=None` (in a file, omit the key) |
-| Switch the backend | `train.backend=diloco` (the file's keys that only its own backend has are dropped) |
+| Switch the backend | `train.backend=diloco` (keys specific to the file's backend are dropped) |
 
 In `log_dir`, `data_dir`, `checkpoint` and `init_from`, a leading `~` is expanded. An environment variable such as
 `$SCRATCH` is an error unless the shell expands it first.

@@ -101,7 +101,7 @@ def require_memory(cfg: Config, world: World) -> None:
     if token_bytes > device_bytes:
         raise ValueError(
             f"train.global_batch_size = {train.global_batch_size} needs {token_bytes / 1e9:,.1f} GB for token ids "
-            f"alone, but a worker has {device_bytes / 1e9:,.1f} GB: it counts sequences, not tokens, so lower it"
+            f"alone, but a worker has {device_bytes / 1e9:,.1f} GB: lower it (it counts sequences, not tokens)"
         )
 
     # A GPU finds its micro-batch size by itself.

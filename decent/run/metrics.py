@@ -99,5 +99,5 @@ def keep_metrics(path: Path, *, until: int) -> Metrics:
                     file.write(line + b"\n")
                     last = metrics
             except (ValueError, KeyError, TypeError):
-                logger.warning(f"{path}: line {number} is broken, and was removed")
+                logger.warning(f"{path}: line {number} is malformed and was removed")
     return last

@@ -62,7 +62,7 @@ def translate_exchange(in_flight: InFlight, cfg: Config) -> InFlight:
         return in_flight
 
     if old["gossip_every"] != 1 or cfg.train.comm_dtype == "int4" or cfg.train.averages_moments:
-        logger.info("The exchange that an older version had started is replaced, so this resume is not bitwise exact")
+        logger.info("Replacing an exchange that an older version had started, so the run is not bitwise identical")
 
     upgraded: InFlight = {"step": old["step"], "gossip_every": old["gossip_every"]}
     for kind, sent_bounds in old.get("bounds", {}).items():
