@@ -156,6 +156,11 @@ def test_every_shipped_configuration_can_switch_to_diloco(path):
     assert train.comm_dtype == load_config(path).train.comm_dtype
 
 
+@pytest.mark.parametrize(("backend", "sent"), [("decentdp", "auto"), ("diloco", "int8"), ("pytorchddp", "bfloat16")])
+def test_every_backend_takes_the_automatic_comm_dtype(tmp_path, backend, sent):
+    assert load(tmp_path, "train.comm_dtype = 'auto'", f"train.backend={backend}").train.backend_comm_dtype == sent
+
+
 def test_switching_backends_drops_only_the_files_keys_of_the_old_one(tmp_path):
     text = "[train]\nbackend = 'diloco'\nouter_every = 5"
     assert load(tmp_path, text, "train.backend=diloco").train.outer_every == 5
