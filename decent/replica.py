@@ -148,6 +148,15 @@ class Replica(nn.Module):
         if were_written:
             raise RuntimeError("a parameter was changed after exchange(): call optimizer.step() after mix()")
 
+    def _end_mix(self) -> None:
+        """Note that mix() has ended: from here until exchange(), the optimizer may change the parameters."""
+
+    def _buffers_changed(self) -> None:
+        """Rebuild whatever refers to the flat buffers, which have been replaced. A collective.
+
+        No exchange is in flight. The ranks may hold different parameters.
+        """
+
     def _begin_exchange(self) -> None:
         """Check that it is exchange()'s turn, and count the step."""
         self._take_turn("exchange")
