@@ -11,6 +11,7 @@ from weakref import WeakMethod, WeakSet
 import torch
 import torch.distributed as dist
 
+from decent.ranks.launch import Launch, Transport
 from decent.ranks.sockets import Inodes, recording_sockets, shut_down
 from decent.ranks.waiting import run_interruptibly, waits_are_aborted
 
@@ -39,17 +40,26 @@ def group_timeout(timeout_s: float | None, device: torch.device) -> timedelta | 
 
 
 def open_default_group(
-    store: dist.Store, *, rank: int, world_size: int, device: torch.device, timeout_s: float | None
+    store: dist.Store,
+    *,
+    rank: int,
+    world_size: int,
+    device: torch.device,
+    timeout_s: float | None,
+    transport: Transport = "nccl",
 ) -> None:
-    """Create the default process group: gloo on CPUs, NCCL on GPUs. A collective."""
+    """Create the default process group: NCCL on GPUs, and gloo on CPUs or with the transport "host". A collective."""
     global cpu_group
-    timeout = group_timeout(timeout_s, device)
+    uses_nccl = device.type == "cuda" and transport == "nccl"
+    timeout = group_timeout(timeout_s, device if uses_nccl else CPU)
     init_process_group = partial(
         dist.init_process_group, store=store, rank=rank, world_size=world_size, timeout=timeout
     )
 
     if device.type == "cuda":
         torch.cuda.set_device(device)
+
+    if uses_nccl:
         # NCCL has no timeout while it connects, so enforce one from outside.
         run_interruptibly(partial(init_process_group, backend="nccl", device_id=device), device, timeout_s)
         cpu_group = new_group(CPU, timeout_s)
@@ -61,16 +71,39 @@ def open_default_group(
     _groups.add(cast(dist.ProcessGroup, dist.group.WORLD))
 
 
+def transport_device(device: torch.device) -> torch.device:
+    """Return where a tensor of this device must be to go through the default process group."""
+    return CPU if dist.get_backend() == "gloo" else device
+
+
 def new_group(device: torch.device, timeout_s: float | None, ranks: Sequence[int] | None = None) -> dist.ProcessGroup:
-    """Create a process group for tensors on this device. A collective, also for ranks outside the group."""
+    """Create a process group for tensors on transport_device(device). A collective, also for ranks outside of it."""
+    device = transport_device(device)
     is_gloo = device.type == "cpu" and dist.get_backend() in ("gloo", "nccl")
+    return _create_group("gloo" if is_gloo else None, device, timeout_s, ranks)
+
+
+def new_island_group(device: torch.device, timeout_s: float | None, ranks: Sequence[int]) -> dist.ProcessGroup:
+    """Create the process group of an island's DDP. A collective, also for ranks outside of it.
+
+    The GPUs of one node use NCCL, whatever the transport between nodes is.
+    """
+    is_on_this_node = set(ranks) <= set(Launch.from_env().node_ranks)
+    if device.type == "cuda" and is_on_this_node:
+        return _create_group("nccl", device, timeout_s, ranks)
+    return new_group(device, timeout_s, ranks)
+
+
+def _create_group(
+    backend: str | None, device: torch.device, timeout_s: float | None, ranks: Sequence[int] | None
+) -> dist.ProcessGroup:
     create = partial(
         dist.new_group,
         ranks=None if ranks is None else list(ranks),
         timeout=group_timeout(timeout_s, device),
-        backend="gloo" if is_gloo else None,
+        backend=backend,
     )
-    with recording_sockets(_gloo_sockets) if is_gloo else nullcontext():
+    with recording_sockets(_gloo_sockets) if backend == "gloo" else nullcontext():
         group = run_interruptibly(create, device)
 
     if isinstance(group, dist.ProcessGroup):  # Ranks outside the group get a placeholder.

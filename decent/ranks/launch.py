@@ -1,10 +1,14 @@
 """A process's place in the run, as told by its launcher: torchrun, SLURM, or none."""
 
 import os
-from dataclasses import dataclass
-from typing import Self
+from dataclasses import dataclass, field
+from typing import Literal, Self
 
 import torch
+import torch.distributed as dist
+
+# How GPUs communicate: with NCCL everywhere, or with NCCL inside a node and through host memory and gloo between nodes.
+Transport = Literal["nccl", "host"]
 
 
 @dataclass(frozen=True)
@@ -26,10 +30,19 @@ class Launch:
     agent: str = ""  # unused; it keeps the later fields in their positions
     error_file: str | None = None  # torchrun reports what a failing worker writes to this file.
 
+    # Keyword-only, so that the fields of World keep their positions.
+    transport: Transport = field(default="nccl", kw_only=True)
+    silence_limit_s: float | None = field(default=None, kw_only=True)  # after which a silent node counts as lost
+
     @classmethod
     def from_env(cls) -> Self:
-        """Read torchrun's and SLURM's environment variables. A plain `python train.py` is a world of one."""
+        """Read torchrun's and SLURM's environment variables. A plain `python train.py` is a world of one.
+
+        If a process group is initialized, the rank and the world size are taken from it, however it was created.
+        """
         env = {name: value for name, value in os.environ.items() if value}
+        rank = dist.get_rank() if dist.is_initialized() else int(env.get("RANK", "0"))
+        world_size = dist.get_world_size() if dist.is_initialized() else int(env.get("WORLD_SIZE", "1"))
         local_rank = int(env.get("LOCAL_RANK", "0"))
         local_world_size = int(env.get("LOCAL_WORLD_SIZE", "1"))
 
@@ -44,8 +57,8 @@ class Launch:
             n_mpi = int(env.get("OMPI_COMM_WORLD_SIZE") or env.get("PMI_SIZE") or 0)
 
         return cls(
-            rank=int(env.get("RANK", "0")),
-            world_size=int(env.get("WORLD_SIZE", "1")),
+            rank=rank,
+            world_size=world_size,
             local_rank=local_rank,
             local_world_size=local_world_size,
             device=device,
@@ -62,6 +75,17 @@ class Launch:
     @property
     def has_other_nodes(self) -> bool:
         return self.local_world_size < self.world_size
+
+    @property
+    def node_ranks(self) -> range:
+        """The ranks on this node."""
+        first_rank = self.rank - self.local_rank
+        return range(first_rank, first_rank + self.local_world_size)
+
+    @property
+    def uses_nccl(self) -> bool:
+        """Whether the default process group is NCCL's. Otherwise it is gloo's, and tensors go through host memory."""
+        return self.device.type == "cuda" and self.transport == "nccl"
 
     def require_gpus(self) -> None:
         """Raise a ValueError if this node has GPUs, but fewer than workers."""
