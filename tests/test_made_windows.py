@@ -25,7 +25,7 @@ class Sums(WindowDataset):
 
 
 def test_synthetic_dataset_trains_and_resumes(launcher, tmp_path, capsys):
-    own = "lambda _, *args, vocab_size: tests.test_made_windows.Sums(*args[:2], vocab_size=vocab_size)"
+    own = "lambda _, *args, **options: tests.test_made_windows.Sums(*args[:2], **options)"
     first = f"import tests.test_made_windows; data.loader.TokenDataset = {own}"
     options = {"n": 2, "code": 0, "first": first}
     whole = launcher.run(*OPTIONS, **options)
