@@ -15,9 +15,11 @@ class InFlight(TypedDict, total=False):
     """The state that a backend needs, besides the parameters, to resume bitwise. Checkpoints store these keys."""
 
     step: int
+    frozen: list[str]  # the parameters that are not exchanged; without this key, all are
     gossip_every: int | None  # None means that no exchange was in flight.
     kind: str  # comm_dtype, topology and island size; the codec state is valid only for the same ones
     past: CodecState
+    is_per_rank: bool  # The ranks of an island hold different shards of `past`, so each must save its own.
     outer: list[list[Tensor]]  # DiLoCo's global parameters and outer momentum
 
 

@@ -1,21 +1,26 @@
 """The part that gossip and DiLoCo share: a copy of the model per rank, which drifts apart from the others."""
 
 import math
-from collections.abc import Generator, Iterable, Sequence
+from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
-from typing import Any, Literal
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
+from torch.optim import Optimizer
 
-from decent.backend import Traffic
+from decent.attachment import Attachment
+from decent.backend import InFlight, Traffic
 from decent.background import mark
 from decent.checksum import are_equal
+from decent.misuse import WRONG_ORDER, StepGuard
+from decent.ranks.groups import CPU, transport_device
 from decent.ranks.liveness import blame
 from decent.ranks.waiting import wait_for_work
-from decent.ranks.world import World
 from decent.topology import BLOCK
+from decent.training_state import TrainingState, collect_state, require_resumable
+from decent.wrapping import require_wrappable, select_differing, start_from_rank_0
 
 ALIGNMENT = 32  # Parameters start at multiples of this many elements (128 bytes in float32), for vectorized kernels.
 SCRATCH_NUMEL = 2**24  # Work that needs temporary copies proceeds in pieces of this size.
@@ -23,16 +28,27 @@ COLLECTIVE_NUMEL = 2**22  # On a GPU, timeout_s applies to pieces of this size, 
 
 
 class Replica(nn.Module):
-    """Holds a module whose parameters are views of one flat buffer per dtype, and averages it over all ranks on demand.
+    """Holds a module whose trainable parameters are views of one flat buffer per dtype, and averages it on demand.
 
-    Creating it is a collective: all ranks start with rank 0's parameters and buffers. A subclass adds mix() and
-    exchange(), which begin with _begin_mix() and _begin_exchange().
+    Creating it is a collective: all ranks start with rank 0's parameters and buffers. Parameters that are frozen then
+    stay out of the flat buffers until they are unfrozen.
+
+    A subclass adds mix(), which runs between _begin_mix() and _end_mix(), and exchange(), which runs between
+    _begin_exchange() and _end_exchange().
 
     Args:
         weights: how much each rank counts in the mean over all ranks. They average to 1.
+        settings: the subclass's arguments that must be the same on all ranks, by name.
     """
 
-    def __init__(self, module: nn.Module, weights: Sequence[float], timeout_s: float | None) -> None:
+    def __init__(
+        self,
+        module: nn.Module,
+        weights: Sequence[float],
+        timeout_s: float | None,
+        settings: Mapping[str, object] | None = None,
+    ) -> None:
+        require_wrappable(module, timeout_s)
         super().__init__()
         self.module = module
         self.weights = weights
@@ -41,17 +57,19 @@ class Replica(nn.Module):
         self.traffic = Traffic()
         self._timeout_s = timeout_s
 
-        self._flat = flatten_parameters(module, multiple_of=dist.get_world_size() * BLOCK)
-        self._device = self._flat[0].device
-        self.last_change = mark(self._device)
-        self._local_tensors: list[Tensor] = []  # this rank's own values, while averaged() puts the mean in the module
-
-        # State for detecting calls in the wrong order.
-        self._last_call: Literal["mix", "exchange"] | None = None
-        self._writes_at_exchange = 0
-
+        self._device = next(p.device for p in module.parameters() if p.requires_grad)
         with blame(self.step, self._all_ranks):
-            self._broadcast_from_rank_0()
+            start_from_rank_0(module, {"wrapper": type(self).__name__, **(settings or {})}, self._device, timeout_s)
+
+        self._lay_out(frozen_names={name for name, p in module.named_parameters() if not p.requires_grad})
+        self.last_change = mark(self._device)
+        self._local_tensors: list[Tensor] | None = None  # this rank's own values, while the module holds the mean
+        self._attachment: Attachment | None = None
+
+        # State for detecting a loop that is wrong.
+        self._guard = StepGuard(self._exchanged_parameters(), self._flat)
+        self._writes_at_exchange = 0
+        self.register_forward_pre_hook(_before_forward)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:
         return self.module(*args, **kwargs)
@@ -60,8 +78,36 @@ class Replica(nn.Module):
         """Do nothing: gradients are always local."""
         return nullcontext()
 
+    def mix(self) -> None:
+        """Apply what the other ranks have sent. Call it before every update."""
+        raise NotImplementedError
+
+    def exchange(self) -> None:
+        """Share the parameters with other ranks. Call it after every update."""
+        raise NotImplementedError
+
     def wait(self) -> None:
         """Wait for communication in the background, if the subclass has any."""
+
+    def attach(self, *optimizers: Optimizer) -> None:
+        """Make optimizer.step() call mix() before and exchange() after the update, also if a GradScaler skips that.
+
+        Several optimizers must each step once per training step, in any order. They share one exchange.
+        """
+        if not optimizers:
+            raise TypeError("attach() needs an optimizer")
+
+        parameters = set(self.module.parameters())
+        for optimizer in optimizers:
+            if not isinstance(optimizer, Optimizer):
+                raise TypeError(f"attach() takes torch optimizers, not a {type(optimizer).__name__}")
+            if parameters.isdisjoint(p for group in optimizer.param_groups for p in group["params"]):
+                raise ValueError("the optimizer updates no parameter of this model: create it from model.parameters()")
+
+        if self._attachment is None:
+            self._attachment = Attachment(self.mix, self.exchange)
+        for optimizer in optimizers:
+            self._attachment.add(optimizer)
 
     @contextmanager
     def averaged(self) -> Generator[None]:
@@ -74,18 +120,22 @@ class Replica(nn.Module):
         self._require_flat_parameters()
         self.wait()
 
-        # Average copies, so that the parameters stay intact if a rank is lost halfway.
+        # Average copies, so that the parameters stay intact if a rank is lost halfway. A single rank needs none.
+        flat = self._flat if dist.get_world_size() > 1 else []
         statistics = [buffer for buffer in self.module.buffers() if buffer.is_floating_point()]  # e.g. of batch norm
-        tensors = [*self._flat, *statistics]
+        tensors = [*flat, *statistics]
         copies = [tensor.clone() for tensor in tensors]
-        self._mean_over_workers_(copies)
+        self._mean_over_workers_(copies[: len(flat)])
+        with blame(self.step, self._all_ranks):
+            differing_statistics = select_differing(copies[len(flat) :])  # The sum of a constant mask may overflow.
+        self._mean_over_workers_(differing_statistics)
 
         _swap_(tensors, copies)
         self._local_tensors = copies
         try:
             yield
         finally:
-            self._local_tensors = []
+            self._local_tensors = None
             _swap_(tensors, copies)
             self.last_change = mark(self._device)
 
@@ -96,49 +146,109 @@ class Replica(nn.Module):
         averaged(), where the mean is already known.
         """
         self.wait()
-        holds_mean = bool(self._local_tensors)
-        local_buffers = self._local_tensors[: len(self._flat)] if holds_mean else self._flat
+        if dist.get_world_size() == 1:
+            return 0.0
 
-        squared_distance = torch.zeros((), dtype=torch.float64, device=self._device)
+        holds_mean = self._local_tensors is not None
+        local_buffers = (self._local_tensors or self._flat)[: len(self._flat)]
+        device = CPU if self._device.type == "mps" else self._device  # MPS has no float64.
+
+        squared_distance = torch.zeros((), dtype=torch.float64, device=device)
         for buffer, local_buffer in zip(self._flat, local_buffers, strict=True):
             for piece, local_piece in zip(buffer.split(SCRATCH_NUMEL), local_buffer.split(SCRATCH_NUMEL), strict=True):
                 mean = piece.clone()
                 if not holds_mean:
                     self._mean_over_workers_([mean])
-                squared_distance += torch.linalg.vector_norm(mean.sub_(local_piece), dtype=torch.float64) ** 2
+                difference = mean.sub_(local_piece).to(device)
+                squared_distance += torch.linalg.vector_norm(difference, dtype=torch.float64) ** 2
 
+        squared_distance = squared_distance.to(transport_device(self._device))
         self._mean_over_workers_([squared_distance])
         return squared_distance.sqrt().item()
 
-    def _broadcast_from_rank_0(self) -> None:
-        # The first broadcast opens NCCL's connections between all ranks, which averaged() needs later.
-        World.from_env().run_with_timeout(lambda: dist.broadcast(self._flat[0][:1], src=0), self._timeout_s)
+    # Saving and resuming.
 
-        # Usually all ranks have made the same weights from the seed, or have read the same file.
-        tensors = [*self._flat, *self.module.buffers()]
-        ranks_agree = are_equal(tensors)
-        if not ranks_agree:
-            for piece in _pieces(tensors):
-                wait_for_work(dist.broadcast(piece, src=0, async_op=True), piece.device, self._timeout_s)
+    def training_state(self, *, include_frozen: bool = True) -> TrainingState:
+        """Return what this rank needs to resume bitwise: its module's state_dict, the step and the exchange in flight.
+
+        Every rank saves its own. Like state_dict(), it refers to the live tensors, so save it before the next step.
+
+        Args:
+            include_frozen: False stores only a checksum of the frozen parameters, such as the base model under LoRA.
+        """
+        self._require_local_parameters()
+        if self._guard.last_call == "mix":
+            raise RuntimeError("training_state() was called between mix() and exchange(): call it after exchange()")
+
+        omitted = [] if include_frozen else self._frozen.values()
+        return collect_state(self.module, type(self).__name__, self.in_flight(), omitted)
+
+    def load_training_state(self, state: TrainingState) -> None:
+        """Continue from the training_state() that this rank has saved. A collective. Load the optimizer first.
+
+        If any rank's state does not fit, all ranks raise a ValueError, and nothing is changed.
+        """
+        self._require_local_parameters()
+        self.wait()
+        with blame(self.step, self._all_ranks):
+            require_resumable(state, self.module, type(self).__name__)
+
+        self.module.load_state_dict(state["module"], strict=not state["omitted"])
+        self.resume_exchange(state["in_flight"])
+
+    def in_flight(self) -> InFlight:
+        """Return the step, and which parameters the flat buffers leave out. A subclass adds its own state."""
+        state: InFlight = {"step": self.step}
+        if self._frozen:
+            state["frozen"] = list(self._frozen)
+        return state
+
+    def resume_exchange(self, in_flight: InFlight) -> None:
+        """Restore the step, and the layout of the flat buffers to which a subclass's saved state refers."""
+        self._resume_at(in_flight["step"])
+
+        # A mean of several ranks' states refers to no layout. Earlier versions exchanged frozen parameters too, and a
+        # run that they began continues to do so.
+        has_layout = "kind" in in_flight or "outer" in in_flight or "frozen" in in_flight
+        frozen_names = set(in_flight.get("frozen", []))
+        if has_layout and frozen_names != self._frozen.keys():
+            self._change_layout(frozen_names)
+            self._writes_at_exchange = self._count_writes()
+
+    def __reduce_ex__(self, protocol: object) -> tuple[Any, ...]:
+        """Make copy.deepcopy() and pickle return a LocalCopy. Connections to other ranks cannot be copied."""
+        return LocalCopy, (self.module,)
+
+    # Collectives over all ranks.
 
     def _mean_over_workers_(self, tensors: list[Tensor]) -> None:
         """Replace each tensor with its weighted mean over all ranks. A collective."""
+        if not tensors or dist.get_world_size() == 1:
+            return
+
         with blame(self.step, self._all_ranks):
             ranks_agree = are_equal(tensors)
             if ranks_agree:  # as before the first step
                 return
 
-            for piece in _pieces(tensors):
-                piece.mul_(self.weights[dist.get_rank()])
-                wait_for_work(dist.all_reduce(piece, async_op=True), piece.device, self._timeout_s)
-                piece.div_(dist.get_world_size())
+            for tensor in tensors:
+                staged = tensor.to(transport_device(tensor.device))
+                for piece in _pieces(staged):
+                    piece.mul_(self.weights[dist.get_rank()])
+                    wait_for_work(dist.all_reduce(piece, async_op=True), piece.device, self._timeout_s)
+                    piece.div_(dist.get_world_size())
+                if staged is not tensor:
+                    tensor.copy_(staged)
 
     def _all_ranks(self) -> Iterable[int]:
         return range(dist.get_world_size())
 
+    # The stages of a step, which a subclass calls.
+
     def _begin_mix(self) -> None:
         """Check that it is mix()'s turn, and that nothing has changed the parameters since exchange()."""
-        self._take_turn("mix")
+        self._require_local_parameters()
+        self._guard.take_turn("mix")
 
         were_written = self.step > 0 and self._count_writes() != self._writes_at_exchange
 
@@ -146,10 +256,50 @@ class Replica(nn.Module):
         if were_written or self.step % 100 == 0:
             self._require_flat_parameters()
         if were_written:
-            raise RuntimeError("a parameter was changed after exchange(): call optimizer.step() after mix()")
+            raise RuntimeError(WRONG_ORDER)
 
     def _end_mix(self) -> None:
-        """Note that mix() has ended: from here until exchange(), the optimizer may change the parameters."""
+        """Take in unfrozen parameters, while their first update has not yet made the ranks' values differ."""
+        self._take_in_unfrozen()
+
+    def _begin_exchange(self) -> None:
+        """Check that it is exchange()'s turn, and count the step."""
+        self._require_local_parameters()
+        self._guard.take_turn("exchange")
+        self._take_in_unfrozen()
+
+        self._writes_at_exchange = self._count_writes()
+        self.step += 1
+        self.last_change = mark(self._device)
+
+    def _end_exchange(self) -> None:
+        """Note the parameters' values, which must stay as they are until mix()."""
+        self._guard.look()
+
+    def _resume_at(self, step: int) -> None:
+        """Behave as if exchange() had just been called for this step on the loaded parameters."""
+        self._require_flat_parameters()
+        self.step = step
+        self._guard.restart_at("exchange")
+        self._writes_at_exchange = self._count_writes()
+
+    # Which parameters the flat buffers hold.
+
+    def _lay_out(self, frozen_names: Collection[str]) -> None:
+        """Move all parameters but the named ones into new flat buffers."""
+        self._frozen = {name: p for name, p in self.module.named_parameters() if name in frozen_names}
+        self._unfrozen_names: set[str] = set()  # of those in _frozen that have required a gradient since
+        self._flat = flatten_parameters(self.module, multiple_of=dist.get_world_size() * BLOCK, skip=frozen_names)
+
+    def _change_layout(self, frozen_names: Collection[str]) -> None:
+        """Rebuild the flat buffers, and all that refers to them. A collective."""
+        for name, p in self.module.named_parameters():
+            if name in frozen_names and name not in self._frozen:
+                p.data = p.detach().clone()  # A view would keep the old buffer alive.
+
+        self._lay_out(frozen_names)
+        self._guard.watch(self._exchanged_parameters(), self._flat)
+        self._buffers_changed()
 
     def _buffers_changed(self) -> None:
         """Rebuild whatever refers to the flat buffers, which have been replaced. A collective.
@@ -157,46 +307,63 @@ class Replica(nn.Module):
         No exchange is in flight. The ranks may hold different parameters.
         """
 
-    def _begin_exchange(self) -> None:
-        """Check that it is exchange()'s turn, and count the step."""
-        self._take_turn("exchange")
-        self._writes_at_exchange = self._count_writes()
-        self.step += 1
-        self.last_change = mark(self._device)
+    def _note_unfrozen(self) -> None:
+        self._unfrozen_names.update(name for name, p in self._frozen.items() if p.requires_grad)
 
-    def _resume_at(self, step: int) -> None:
-        """Behave as if exchange() had just been called for this step on the loaded parameters."""
-        self._require_flat_parameters()
-        self.step = step
-        self._last_call = "exchange"
-        self._writes_at_exchange = self._count_writes()
+    def _take_in_unfrozen(self) -> None:
+        """Add the parameters that were unfrozen to the flat buffers. All ranks must unfreeze them in the same step."""
+        self._note_unfrozen()
+        if not self._unfrozen_names:
+            return
 
-    def _take_turn(self, call: Literal["mix", "exchange"]) -> None:
-        self._require_local_parameters()
-        if call == self._last_call:
-            other = "mix" if call == "exchange" else "exchange"
-            raise RuntimeError(f"{call}() was called twice without {other}() in between")
-        self._last_call = call
+        if self.island_size > 1:
+            raise RuntimeError(
+                f"{min(self._unfrozen_names)} was unfrozen, but an island's DDP does not average its gradient: "
+                "unfreeze it before wrapping the module, or use island_size = 1"
+            )
+        self._change_layout(self._frozen.keys() - self._unfrozen_names)
+
+    def _exchanged_parameters(self) -> list[nn.Parameter]:
+        frozen = set(map(id, self._frozen.values()))
+        return [p for p in self.module.parameters() if id(p) not in frozen]
+
+    # Checks.
 
     def _count_writes(self) -> int:
         """Return how often the parameters were modified in place. Writes to the flat buffers do not count."""
-        return sum(p._version for p in self.module.parameters())
+        return sum(p._version for p in self._exchanged_parameters())
 
     def _require_local_parameters(self) -> None:
-        if self._local_tensors:
+        if self._local_tensors is not None:
             raise RuntimeError("this call is not allowed inside averaged(), where the module holds the global mean")
 
     def _require_flat_parameters(self) -> None:
         storages = {buffer.untyped_storage().data_ptr() for buffer in self._flat}
-        if any(p.untyped_storage().data_ptr() not in storages for p in self.module.parameters()):
+        if any(p.untyped_storage().data_ptr() not in storages for p in self._exchanged_parameters()):
             raise RuntimeError(
                 "parameters were replaced: call .to() and load_state_dict(assign=True) before wrapping the module"
             )
 
 
-def flatten_parameters(module: nn.Module, *, multiple_of: int = 1) -> list[Tensor]:
-    """Make the parameters views of 1-D buffers, one per dtype. Return the buffers, zero-padded to a multiple."""
-    parameters = list(module.parameters())  # Tied parameters appear once.
+class LocalCopy(nn.Module):
+    """A copy of a wrapped module, as for a moving average. It has the wrapper's keys, but never communicates."""
+
+    def __init__(self, module: nn.Module) -> None:
+        super().__init__()
+        self.module = module
+        self.training = module.training
+
+    def forward(self, *args: Any, **kwargs: Any) -> Any:
+        return self.module(*args, **kwargs)
+
+
+def flatten_parameters(module: nn.Module, *, multiple_of: int = 1, skip: Collection[str] = ()) -> list[Tensor]:
+    """Make the parameters views of 1-D buffers, one per dtype. Return the buffers, zero-padded to a multiple.
+
+    Args:
+        skip: the names of parameters that stay where they are.
+    """
+    parameters = [p for name, p in module.named_parameters() if name not in skip]  # Tied parameters appear once.
     buffers = []
 
     for dtype in sorted({p.dtype for p in parameters}, key=str):
@@ -211,19 +378,24 @@ def flatten_parameters(module: nn.Module, *, multiple_of: int = 1) -> list[Tenso
     return buffers
 
 
+def _before_forward(replica: nn.Module, _inputs: object) -> None:
+    """Watch the forward passes of training. As a hook, this also runs if a subclass overrides forward()."""
+    assert isinstance(replica, Replica)
+    is_training = replica.training and torch.is_grad_enabled() and replica._local_tensors is None
+    if is_training and not torch.compiler.is_compiling():
+        replica._note_unfrozen()  # A loop may freeze them again before its update.
+        replica._guard.require_exchanges()
+
+
 def _round_up(n: int, multiple: int) -> int:
     return math.ceil(n / multiple) * multiple
 
 
-def _pieces(tensors: list[Tensor]) -> list[Tensor]:
-    """Return views to pass to one collective each. gloo's timeout applies per message, so CPU tensors stay whole."""
-    pieces = []
-    for tensor in tensors:
-        if tensor.is_cuda and tensor.is_contiguous():
-            pieces += tensor.view(-1).split(COLLECTIVE_NUMEL)
-        else:
-            pieces.append(tensor)
-    return pieces
+def _pieces(tensor: Tensor) -> Sequence[Tensor]:
+    """Return views to pass to one collective each. gloo's timeout applies per message, so a CPU tensor stays whole."""
+    if tensor.is_cuda and tensor.is_contiguous():
+        return tensor.view(-1).split(COLLECTIVE_NUMEL)
+    return [tensor]
 
 
 def _swap_(xs: list[Tensor], ys: list[Tensor]) -> None:
