@@ -36,7 +36,7 @@ Call = Literal["mix", "exchange"]
 
 
 class StepGuard:
-    """Raises a RuntimeError unless a loop repeats mix(), update, exchange(). It never waits for a GPU."""
+    """Checks that a loop repeats mix(), update, exchange(), or raises a RuntimeError. It never waits for a GPU."""
 
     def __init__(self, parameters: Sequence[Tensor], buffers: Sequence[Tensor]) -> None:
         self.last_call: Call | None = None
@@ -96,7 +96,7 @@ class StepGuard:
 
 
 class _Alarm:
-    """Raises an error if a condition on the device holds. On a GPU it does so in a later call, instead of waiting."""
+    """An error for a condition on the device. On a GPU it is raised in a later call, so that the host need not wait."""
 
     def __init__(self, message: str, device: torch.device) -> None:
         self._message = message

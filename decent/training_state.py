@@ -1,4 +1,4 @@
-"""What a rank saves to resume a user's own training loop, and the checks before it is loaded.
+"""The state that a rank saves to resume a user's own training loop, and the checks before it is loaded.
 
 Under DDP all ranks hold the same state, and rank 0 saves it. Here every rank has its own. So the mistakes to expect are
 loading one file on all ranks, and files of different steps after a job was killed while it saved.
