@@ -199,18 +199,19 @@ def _update_(
 ) -> None:
     """Update rows of one device and dtype, with the compiled kernel if there is one, or else eagerly in chunks."""
     device = rows[0][0].device
-    on_gpu = device.type == "cuda"
+    on_cuda = device.type == "cuda"
 
     # Python numbers would be compiled in as constants, and cannot depend on `keep` without a GPU synchronization.
     values: _Scalars | Tensor = scalars
     if kernel or isinstance(keep, Tensor):
-        values = torch.tensor(scalars, dtype=torch.float64, pin_memory=on_gpu).to(device, non_blocking=True)
+        dtype = torch.float32 if device.type == "mps" else torch.float64  # MPS has no float64.
+        values = torch.tensor(scalars, dtype=dtype, pin_memory=on_cuda).to(device, non_blocking=on_cuda)
         if isinstance(keep, Tensor):
             # keep is 0 if loss scaling skips this step: then neither decay nor update the parameters.
             values[_DECAY] = 1 - (1 - values[_DECAY]) * keep
             values[_STEP_SIZE] = values[_STEP_SIZE] * keep
 
-    chunk_numel = GPU_PIECE_NUMEL if on_gpu else PIECE_NUMEL
+    chunk_numel = PIECE_NUMEL if device.type == "cpu" else GPU_PIECE_NUMEL
     for row in _flat_rows(rows):
         if kernel:
             # `.data` hides the tensor that a view is based on, whose shape would otherwise be compiled in. It hides
@@ -256,6 +257,8 @@ def _compile(allowed: bool, device: torch.device, dtype: torch.dtype, is_mean: b
     kernel = None
     if not allowed:
         mode = "eager, since compile = False"
+    elif device.type == "mps":
+        mode = "eager, since torch.compile is a prototype on MPS"
     else:
         try:
             kernel = _build_kernel(device, dtype, is_mean)

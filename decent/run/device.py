@@ -1,19 +1,26 @@
-"""The capabilities of a rank's device: precision, compilation and memory."""
+"""The capabilities of a rank's device: precision, compilation, memory and random generators."""
 
 import ctypes
 import os
 import resource
+import sys
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import torch
 from loguru import logger
+from torch import Tensor
 from torch.amp import GradScaler
 
 from decent.errors import first_line
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.interfaces import Autocast
+
+# The default limit on a micro-batch's activations without CUDA, where no search can find one: a host that runs out of
+# memory swaps or kills the process. It is a constant, so that a run's rounding does not depend on the machine.
+HOST_ACTIVATION_BYTES = 3e9
 
 # The options of glibc's mallopt().
 M_TRIM_THRESHOLD = -1
@@ -24,6 +31,8 @@ M_MMAP_MAX = -4
 def device_name(device: torch.device) -> str:
     if device.type == "cuda":
         return torch.cuda.get_device_name(device)
+    if device.type == "mps":
+        return "Apple GPU (MPS)"
     return str(torch.cpu.get_capabilities().get("cpu_name", "CPU"))
 
 
@@ -31,17 +40,22 @@ def has_bfloat16(device: torch.device) -> bool:
     """Return whether this process's device computes in bfloat16 natively. Emulating it is many times slower."""
     if device.type == "cuda":
         return torch.cuda.is_bf16_supported(including_emulation=False)
+    if device.type == "mps":
+        return False  # Neither its speed nor its accuracy has been measured there.
 
     capabilities = torch.cpu.get_capabilities()
     on_x86 = capabilities.get("avx512_bf16", False)
     on_arm = capabilities.get("bf16", False)
-    return on_x86 or on_arm
+
+    # Only oneDNN's kernels use these instructions, and torch's build for macOS lacks them.
+    has_kernels = torch.backends.mkldnn.is_available() and torch.backends.mkldnn.enabled
+    return bool((on_x86 or on_arm) and has_kernels)
 
 
 def mixed_precision(world: World, amp: bool) -> tuple[Autocast, GradScaler]:
     """Return the autocast block for forward passes, and a gradient scaler that is enabled only for float16.
 
-    A collective. All ranks use the same dtype, because a scaled gradient must not be averaged with an unscaled one.
+    A collective.
     """
     device_type = world.device.type
     if device_type == "cuda":
@@ -50,19 +64,46 @@ def mixed_precision(world: World, amp: bool) -> tuple[Autocast, GradScaler]:
     dtype = torch.float32
     description = "float32"
     if amp:
-        all_have_bfloat16 = all(world.all_gather(has_bfloat16(world.device)))
-        if all_have_bfloat16:
-            dtype = torch.bfloat16
-            description = "bfloat16 autocast"
-        elif device_type == "cuda":
-            dtype = torch.float16
-            description = "float16 autocast with loss scaling (not every GPU has native bfloat16)"
-        else:
-            description = "float32 (not every CPU has native bfloat16)"
+        all_devices = world.all_gather((device_type, has_bfloat16(world.device)))
+        dtype, description = choose_amp_dtype(device_type, all_devices)
     logger.info(f"Precision: {description}")
 
     autocast = torch.autocast(device_type, dtype, enabled=dtype != torch.float32)
     return autocast, GradScaler(device_type, enabled=dtype == torch.float16)
+
+
+def choose_amp_dtype(device_type: str, all_devices: Sequence[tuple[str, bool]]) -> tuple[torch.dtype, str]:
+    """Return the autocast dtype for one type of device, and a description for the log.
+
+    float16 is for all ranks or none, because a scaled gradient must not be averaged with an unscaled one.
+
+    Args:
+        all_devices: every rank's type of device, and whether that has native bfloat16.
+    """
+    if all(is_native for other_type, is_native in all_devices if other_type == device_type):
+        return torch.bfloat16, "bfloat16 autocast"
+    if all(other_type == "cuda" for other_type, _ in all_devices):
+        return torch.float16, "float16 autocast with loss scaling (not every GPU has native bfloat16)"
+
+    reasons = {
+        "cpu": "not every CPU has native bfloat16",
+        "cuda": "not every GPU has native bfloat16, and the CPUs cannot use float16",
+        "mps": "mixed precision is not used on MPS",
+    }
+    return torch.float32, f"float32 ({reasons[device_type]})"
+
+
+def resolve_compile(cfg: Config, world: World) -> Config:
+    """Return the configuration, with train.compile off on MPS. Raises a ValueError if a needed compiler is missing."""
+    if not cfg.train.compile:
+        return cfg
+
+    if world.device.type == "mps":
+        logger.info("train.compile is ignored on MPS, for which torch.compile is a prototype")
+        return cfg.model_copy(update={"train": cfg.train.model_copy(update={"compile": False})})
+
+    require_compiler(world)
+    return cfg
 
 
 def require_compiler(world: World) -> None:
@@ -72,15 +113,16 @@ def require_compiler(world: World) -> None:
     except Exception as error:  # Its errors have many classes.
         compiler_errors = [line for line in str(error).splitlines() if " error: " in line]
         reason = compiler_errors[0] if compiler_errors else first_line(error)
+        remedy = "run `xcode-select --install`" if sys.platform == "darwin" else "install g++ and python3-dev"
         raise ValueError(
-            f"train.compile = true needs a compiler ({reason}): install g++ and python3-dev, or set train.compile=false"
+            f"train.compile = true needs a compiler ({reason}): {remedy}, or set train.compile=false"
         ) from None
 
 
 def require_memory(cfg: Config, world: World) -> None:
     """Raise a ValueError if the model or a batch cannot possibly fit. The estimates are lower bounds."""
     train = cfg.train
-    host_bytes = _host_memory_bytes(world.local_world_size)
+    host_bytes = host_memory_bytes(world.local_world_size)
     on_gpu = world.device.type == "cuda"
     device_bytes = torch.cuda.mem_get_info(world.device)[1] if on_gpu else host_bytes
 
@@ -104,8 +146,8 @@ def require_memory(cfg: Config, world: World) -> None:
             f"alone, but a worker has {device_bytes / 1e9:,.1f} GB: lower it (it counts sequences, not tokens)"
         )
 
-    # A GPU finds its micro-batch size by itself.
-    micro_batch_size = train.rows_per_pass(local_batch_size)
+    # CUDA finds its micro-batch size by itself.
+    micro_batch_size = train.rows_per_pass(local_batch_size, train.micro_batch_size or host_micro_batch_limit(cfg))
     logit_bytes = 4 * micro_batch_size * train.context_length * cfg.model.vocab_size
     if not on_gpu and model_bytes + logit_bytes > host_bytes:
         raise ValueError(
@@ -114,7 +156,22 @@ def require_memory(cfg: Config, world: World) -> None:
         )
 
 
-def _host_memory_bytes(n_workers: int) -> float:
+def host_micro_batch_limit(cfg: Config) -> int:
+    """Return the most sequences in a pass on a CPU or on MPS, unless train.micro_batch_size says otherwise."""
+    model = cfg.model
+
+    # Backward keeps about 16 vectors of each block, and the loss needs three copies of the logits.
+    values_per_token = 16 * model.n_layers * model.n_embd + 3 * model.vocab_size
+    if (
+        model.dropout > 0
+    ):  # The fused attention has no dropout there, so three copies of the attention weights stay too.
+        values_per_token += 3 * model.n_layers * model.n_heads * cfg.train.context_length
+
+    sequence_bytes = 4 * values_per_token * cfg.train.context_length
+    return max(1, int(HOST_ACTIVATION_BYTES / sequence_bytes))
+
+
+def host_memory_bytes(n_workers: int) -> float:
     """Return the most memory, including swap, that each of a node's workers could get."""
     node_bytes = os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
     with suppress(OSError, ValueError):  # Outside a container the limit is "max", or the file is missing.
@@ -141,3 +198,18 @@ def keep_freed_memory() -> None:
     mallopt(M_MMAP_MAX, 0)
     mallopt(M_TRIM_THRESHOLD, 2**31 - 1)
     mallopt(M_TOP_PAD, 2**28)
+
+
+def get_rng_states(device: torch.device) -> dict[str, Tensor]:
+    """Return the states of the random generators of the CPU and of this device, by device type."""
+    states = {"cpu": torch.get_rng_state()}
+    if device.type != "cpu":
+        states[device.type] = torch.get_device_module(device).get_rng_state(device)
+    return states
+
+
+def set_rng_states(states: Mapping[str, Tensor], device: torch.device) -> None:
+    """Restore what get_rng_states() returned. If that was for another type of device, only the CPU's state applies."""
+    torch.set_rng_state(states["cpu"])
+    if device.type != "cpu" and device.type in states:
+        torch.get_device_module(device).set_rng_state(states[device.type], device)
