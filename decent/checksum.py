@@ -14,8 +14,12 @@ CHUNK = 2**16  # integers per partial sum; together with their weights they fit 
 
 def are_equal(tensors: Iterable[Tensor], group: dist.ProcessGroup | None = None) -> bool:
     """Return whether the tensors are bitwise identical on all ranks of a group, by default all ranks. A collective."""
-    group = group or groups.cpu_group
-    device = torch.device("cuda", torch.cuda.current_device()) if dist.get_backend(group) == "nccl" else groups.CPU
+    if dist.get_world_size(group) == 1:
+        return True
+
+    group = group or groups.ensure_cpu_group()
+    needs_gpu = groups.backend_for(groups.CPU, group) in ("nccl", None)
+    device = torch.device("cuda", torch.cuda.current_device()) if needs_gpu else groups.CPU
 
     # The maximum of ~x is the complement of the minimum of x, so one all-reduce yields both extremes.
     local = checksum(tensors)

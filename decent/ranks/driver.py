@@ -13,6 +13,8 @@ LAST_CUDA_12_6_SERIES = (2, 14)
 TESTED_VERSION = "2.13.0"
 OLDEST_CUDA_12_6_ARCHITECTURE = 50
 
+GPU_DEVICE_FILES = ("/dev/nvidia[0-9]*", "/dev/dxg")  # on Linux, and under WSL 2
+
 
 def explain_old_driver(visible: str | None) -> str:
     """Return one line of advice if torch sees no GPU because the driver is too old, and "" otherwise.
@@ -23,7 +25,7 @@ def explain_old_driver(visible: str | None) -> str:
     gpus_are_hidden = visible is not None and not re.match(r"\d|GPU-|MIG-", visible)
     if torch.cuda.is_available() or needed_version is None or gpus_are_hidden:
         return ""
-    if not any(_can_open(device) for device in glob.glob("/dev/nvidia[0-9]*")):
+    if not any(_can_open(device) for pattern in GPU_DEVICE_FILES for device in glob.glob(pattern)):
         return ""
 
     # A driver runs all builds of its own major version.

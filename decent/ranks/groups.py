@@ -1,4 +1,10 @@
-"""Process groups: creating them without blocking on a lost rank, and getting rid of them."""
+"""Process groups: choosing their backend, creating them without blocking on a lost rank, and getting rid of them.
+
+                                  CPUs    GPUs, transport "nccl"    GPUs, transport "host"
+an island's DDP inside a node     gloo    NCCL                      NCCL
+all other tensors                 gloo    NCCL                      gloo, by way of host memory
+small values (World)              gloo    gloo                      gloo
+"""
 
 import ctypes
 from collections.abc import Callable, Sequence
@@ -6,7 +12,7 @@ from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
 from typing import cast
-from weakref import WeakMethod, WeakSet
+from weakref import WeakMethod, WeakSet, ref
 
 import torch
 import torch.distributed as dist
@@ -18,12 +24,14 @@ from decent.ranks.waiting import run_interruptibly, waits_are_aborted
 CPU = torch.device("cpu")
 CLOSED = "this model was wrapped inside a connected() block that has ended: wrap its module again in the new block"
 
-# The group for collectives on host memory. On GPUs it is a gloo group beside NCCL's default group, so that these
-# collectives do not wait for the GPU. None means the default group.
+# The group for collectives on host memory. Beside NCCL's default group it is a gloo group, so that these collectives do
+# not wait for the GPU. None means the default group.
 cpu_group: dist.ProcessGroup | None = None
+_cpu_group_parent: ref[dist.ProcessGroup] | None = None  # the default group for which cpu_group was chosen
 
 _groups: WeakSet[dist.ProcessGroup] = WeakSet()
-_gloo_sockets: Inodes = {}
+_nccl_groups: WeakSet[dist.ProcessGroup] = WeakSet()
+_gloo_sockets: Inodes = {}  # never NCCL's: see disconnect_groups()
 _closers: list[WeakMethod[Callable[[], object]]] = []
 
 
@@ -49,7 +57,6 @@ def open_default_group(
     transport: Transport = "nccl",
 ) -> None:
     """Create the default process group: NCCL on GPUs, and gloo on CPUs or with the transport "host". A collective."""
-    global cpu_group
     uses_nccl = device.type == "cuda" and transport == "nccl"
     timeout = group_timeout(timeout_s, device if uses_nccl else CPU)
     init_process_group = partial(
@@ -62,24 +69,48 @@ def open_default_group(
     if uses_nccl:
         # NCCL has no timeout while it connects, so enforce one from outside.
         run_interruptibly(partial(init_process_group, backend="nccl", device_id=device), device, timeout_s)
-        cpu_group = new_group(CPU, timeout_s)
     else:
         with recording_sockets(_gloo_sockets):
             run_interruptibly(partial(init_process_group, backend="gloo"), device)
-        cpu_group = None
 
-    _groups.add(cast(dist.ProcessGroup, dist.group.WORLD))
+    _remember(cast(dist.ProcessGroup, dist.group.WORLD), is_nccl=uses_nccl)
+    ensure_cpu_group(timeout_s)
 
 
-def transport_device(device: torch.device) -> torch.device:
-    """Return where a tensor of this device must be to go through the default process group."""
-    return CPU if dist.get_backend() == "gloo" else device
+def ensure_cpu_group(timeout_s: float | None = None) -> dist.ProcessGroup | None:
+    """Return cpu_group, however the default group was created. The first call for a default group is a collective."""
+    global cpu_group, _cpu_group_parent
+    default_group = cast(dist.ProcessGroup, dist.group.WORLD)
+
+    is_up_to_date = _cpu_group_parent is not None and _cpu_group_parent() is default_group
+    if not is_up_to_date:
+        cpu_group = new_group(CPU, timeout_s) if backend_for(CPU) in ("nccl", None) else None
+        _cpu_group_parent = ref(default_group)
+    return cpu_group
+
+
+def backend_for(device: torch.device, group: dist.ProcessGroup | None = None) -> str | None:
+    """Return the backend to which a group, by default that of all ranks, would hand a tensor of this device, if any."""
+    name = str(dist.get_backend(group))
+    if name != "undefined" and ":" not in name:
+        return name
+
+    # The group has a backend per type of device, as in "cpu:gloo,cuda:nccl".
+    by_device_type = dict(entry.split(":") for entry in dist.get_backend_config(group).split(","))
+    return by_device_type.get(device.type)
+
+
+def transport_device(device: torch.device, group: dist.ProcessGroup | None = None) -> torch.device:
+    """Return where a tensor of this device must be to go through a process group, by default that of all ranks."""
+    if device.type == "cpu" or backend_for(device, group) in ("gloo", None):
+        return CPU
+    return device
 
 
 def new_group(device: torch.device, timeout_s: float | None, ranks: Sequence[int] | None = None) -> dist.ProcessGroup:
     """Create a process group for tensors on transport_device(device). A collective, also for ranks outside of it."""
     device = transport_device(device)
-    is_gloo = device.type == "cpu" and dist.get_backend() in ("gloo", "nccl")
+    is_gloo = device.type == "cpu" and backend_for(CPU) in ("gloo", "nccl", None)
     return _create_group("gloo" if is_gloo else None, device, timeout_s, ranks)
 
 
@@ -107,8 +138,14 @@ def _create_group(
         group = run_interruptibly(create, device)
 
     if isinstance(group, dist.ProcessGroup):  # Ranks outside the group get a placeholder.
-        _groups.add(group)
+        _remember(group, is_nccl=backend == "nccl")
     return cast(dist.ProcessGroup, group)
+
+
+def _remember(group: dist.ProcessGroup, *, is_nccl: bool) -> None:
+    _groups.add(group)
+    if is_nccl:
+        _nccl_groups.add(group)
 
 
 def close_at_end(close: Callable[[], object]) -> None:
@@ -131,17 +168,18 @@ def close_groups() -> None:
     # A rank may have been lost when this one no longer needed it. NCCL's shutdown would then wait for it forever.
     if waits_are_aborted():
         abandon_groups()
-    if not (waits_are_aborted() and dist.get_backend() == "nccl"):
+    if not (waits_are_aborted() and _nccl_groups):
         dist.destroy_process_group()
 
     cpu_group = None
+    _nccl_groups.clear()
     _gloo_sockets.clear()
 
 
 def disconnect_groups() -> None:
     """Shut down gloo's connections after a failure, which ends most direct torch.distributed calls that are blocked.
 
-    NCCL's connections stay open, because NCCL would abort the process.
+    NCCL's connections stay open, also those of an island beside gloo's default group: NCCL would abort the process.
     """
     shut_down(_gloo_sockets)
 

@@ -1,14 +1,21 @@
 """A process's place in the run, as told by its launcher: torchrun, SLURM, or none."""
 
 import os
-from dataclasses import dataclass, field
+from collections.abc import Generator
+from contextlib import contextmanager
+from dataclasses import dataclass, field, replace
 from typing import Literal, Self
 
 import torch
 import torch.distributed as dist
 
-# How GPUs communicate: with NCCL everywhere, or with NCCL inside a node and through host memory and gloo between nodes.
+# "auto" means CUDA if every worker of the node gets a GPU, and otherwise the CPU. It never means Apple's MPS.
+DeviceChoice = Literal["auto", "cpu", "cuda", "mps"]
+
+# What carries tensors between the GPUs of different nodes: NCCL, or gloo by way of host memory.
 Transport = Literal["nccl", "host"]
+
+_current: "Launch | None" = None  # the one whose connected() block is running
 
 
 @dataclass(frozen=True)
@@ -33,12 +40,14 @@ class Launch:
     # Keyword-only, so that the fields of World keep their positions.
     transport: Transport = field(default="nccl", kw_only=True)
     silence_limit_s: float | None = field(default=None, kw_only=True)  # after which a silent node counts as lost
+    device_choice: DeviceChoice = field(default="auto", kw_only=True)  # with_device() sets it.
 
     @classmethod
     def from_env(cls) -> Self:
         """Read torchrun's and SLURM's environment variables. A plain `python train.py` is a world of one.
 
         If a process group is initialized, the rank and the world size are taken from it, however it was created.
+        Inside a connected() block, the device is the one that the block uses.
         """
         env = {name: value for name, value in os.environ.items() if value}
         rank = dist.get_rank() if dist.is_initialized() else int(env.get("RANK", "0"))
@@ -50,7 +59,14 @@ class Launch:
         n_gpus = torch.cuda.device_count() if torch.cuda.is_available() else 0
         if n_gpus == 1 and local_rank == 0 and env.get("CUDA_VISIBLE_DEVICES", "").isdigit():
             n_gpus = local_world_size  # torchrun --virtual-local-rank shows each worker only its own GPU.
-        device = torch.device("cuda", local_rank) if n_gpus >= local_world_size else torch.device("cpu")
+
+        device = torch.device("cpu")
+        if _current is not None:
+            device = _current.device
+        elif n_gpus >= local_world_size:
+            # Workers that the user has spawned have no LOCAL_RANK, and select their GPU with torch.cuda.set_device().
+            is_spawned = dist.is_initialized() and "LOCAL_RANK" not in env
+            device = torch.device("cuda", torch.cuda.current_device() if is_spawned else local_rank)
 
         n_mpi = 0
         if "RANK" not in env:
@@ -82,10 +98,42 @@ class Launch:
         first_rank = self.rank - self.local_rank
         return range(first_rank, first_rank + self.local_world_size)
 
-    @property
-    def uses_nccl(self) -> bool:
-        """Whether the default process group is NCCL's. Otherwise it is gloo's, and tensors go through host memory."""
-        return self.device.type == "cuda" and self.transport == "nccl"
+    def with_device(self, choice: DeviceChoice) -> Self:
+        """Return a copy that computes on the chosen type of device. Raises a ValueError if that is not possible."""
+        chosen = replace(self, device_choice=choice)
+        if choice == "cpu":
+            return replace(chosen, device=torch.device("cpu"), n_gpus=0)
+
+        if choice == "cuda" and self.n_gpus == 0:
+            raise ValueError(
+                f'train.device = "cuda", but torch {torch.__version__} finds no GPU: '
+                'check nvidia-smi and CUDA_VISIBLE_DEVICES, or use "cpu"'
+            )
+
+        if choice == "mps":
+            if self.world_size > 1:
+                raise ValueError(
+                    f'train.device = "mps" supports only one worker, but this run has {self.world_size}: '
+                    'start it with `python train.py`, or use "cpu"'
+                )
+            if not torch.backends.mps.is_available():
+                raise ValueError(
+                    f'train.device = "mps", but torch {torch.__version__} finds no Apple GPU: '
+                    'it needs macOS on Apple silicon; use "auto" elsewhere'
+                )
+            return replace(chosen, device=torch.device("mps", 0), n_gpus=1)
+        return chosen
+
+    @contextmanager
+    def as_current(self) -> Generator[None]:
+        """Make from_env() return this device during the block, since the environment does not tell the choice."""
+        global _current
+        previous = _current
+        _current = self
+        try:
+            yield
+        finally:
+            _current = previous
 
     def require_gpus(self) -> None:
         """Raise a ValueError if this node has GPUs, but fewer than workers."""
@@ -99,3 +147,5 @@ class Launch:
         """Wait until the device has finished its queued work, except for an exchange in the background."""
         if self.device.type == "cuda":
             torch.cuda.current_stream(self.device).synchronize()
+        elif self.device.type == "mps":
+            torch.mps.synchronize()

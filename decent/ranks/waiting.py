@@ -103,6 +103,8 @@ def wait_for_future(future: futures.Future[T], timeout_s: float | None = None) -
 
 def run_interruptibly(function: Callable[[], T], device: torch.device, timeout_s: float | None = None) -> T:
     """Return the result of a blocking call that has no asynchronous form, such as creating a process group."""
+    if device.type == "mps":  # MPS is not thread-safe, and its only worker has nobody to wait for.
+        return function()
 
     def run_on_device() -> T:
         if device.type == "cuda":
