@@ -30,6 +30,10 @@ class PeerError(RuntimeError):
     step = 0  # the training step in which it was noticed, if that is known
 
 
+class UnreachableError(PeerError):
+    """Two nodes cannot open a connection to each other at startup."""
+
+
 class NonFiniteLoss(RuntimeError):
     """The loss is NaN or infinite. Training on would only spread the damage to the other ranks."""
 

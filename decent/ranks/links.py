@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import NamedTuple
 from weakref import WeakSet
 
-from decent.errors import PeerError
+from decent.errors import UnreachableError
 from decent.ranks.network import NETWORK_ADVICE, listening_address
 from decent.ranks.sockets import fail_after_silence
 from decent.ranks.store import AskAll, name_ranks
@@ -39,7 +39,7 @@ class Closed(NamedTuple):
 class Links:
     """This rank's connections to all others. Creating them is a collective; the listening port is closed afterward."""
 
-    def __init__(self, rank: int, world_size: int, ask_all: AskAll, *, silence_limit_s: int) -> None:
+    def __init__(self, rank: int, world_size: int, ask_all: AskAll, *, silence_limit_s: float) -> None:
         self._sockets: dict[int, socket.socket] = {}
         if world_size == 1:
             return
@@ -97,7 +97,7 @@ def _connect(rank: int, peer: int, address: str, port: int) -> socket.socket:
         link = socket.create_connection((address, port), CONNECT_TIMEOUT_S)
         link.sendall(rank.to_bytes(HELLO_BYTES))
     except OSError as error:
-        raise PeerError(
+        raise UnreachableError(
             f"at startup: cannot reach rank {peer} at {address} ({error.strerror or error}); "
             f"if it is running, {NETWORK_ADVICE}"
         ) from error
@@ -112,7 +112,7 @@ def _accept(server: socket.socket, peers: set[int]) -> dict[int, socket.socket]:
 
     while missing := peers - links.keys():
         if time.monotonic() > deadline_s:
-            raise PeerError(
+            raise UnreachableError(
                 f"at startup: no connection from {name_ranks(missing)}; if all are running, {NETWORK_ADVICE}"
             )
 

@@ -1,5 +1,6 @@
 """Operations on TCP connections that torch.distributed opens and does not expose."""
 
+import math
 import os
 import socket
 import stat
@@ -7,6 +8,9 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 
 Inodes = dict[int, int]  # by file descriptor; an inode tells a socket from a later one with the same descriptor
+
+# The last sign of life can be a second older than an outage, and the first one after it a second later than its end.
+PROBE_INTERVAL_S = 1
 
 
 def open_sockets() -> Inodes:
@@ -28,19 +32,23 @@ def recording_sockets(sockets: Inodes) -> Generator[None]:
     sockets.update(open_sockets().items() - before.items())
 
 
-def fail_after_silence(fd: int, limit_s: int) -> None:
-    """Make a connection fail once the other node has been silent for limit_s. It must carry little data.
+def fail_after_silence(fd: int, limit_s: float) -> None:
+    """Make a connection fail once the other node has been silent for longer than limit_s.
 
     A node that loses power or its network does not close its connections, and TCP would retry for 15 minutes. The
     kernel answers these keepalive probes, so a process that is merely busy or stopped does not count as silent.
+
+    The limit is exact only for an idle connection. TCP resends data after pauses that double, so a connection with data
+    in flight is sure to survive only half of it.
     """
     if not hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux only
         return
 
+    timeout_ms = min(math.ceil(1000 * (limit_s + 2.5 * PROBE_INTERVAL_S)), 2**31 - 1)
     with suppress(OSError), socket.socket(fileno=os.dup(fd)) as connection:  # Not every socket is a TCP socket.
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, 1000 * limit_s)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, max(1, limit_s // 3))
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, 1)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_INTERVAL_S)
+        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_INTERVAL_S)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 

@@ -1,8 +1,10 @@
 """Exchanging small values through the rendezvous store, before there is a process group."""
 
 import json
+import socket
 from collections.abc import Callable, Iterable
 from contextlib import suppress
+from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
@@ -24,6 +26,15 @@ def ask_all(store: dist.Store, rank: int, world_size: int, name: str, value: obj
             missing = [peer for peer, key in enumerate(keys) if not store.check([key])]
             problem = f"timed out waiting for {name_ranks(missing)}"
         raise PeerError(f"at startup: {problem}: {first_line(error)}") from error
+
+
+def host_store(address: str, port: int, timeout: timedelta) -> dist.TCPStore:
+    """Return a new store that listens on one address only. Left to itself, torch would listen on all interfaces."""
+    listener = socket.create_server((address, port), backlog=4096)
+    port = listener.getsockname()[1]
+    return dist.TCPStore(
+        address, port, is_master=True, timeout=timeout, wait_for_workers=False, master_listen_fd=listener.detach()
+    )
 
 
 def name_ranks(ranks: Iterable[int]) -> str:

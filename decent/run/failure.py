@@ -13,12 +13,19 @@ from typing import NoReturn
 import torch
 from loguru import logger
 
-from decent.errors import SetupError
+from decent.errors import PeerError, SetupError, UnreachableError
+from decent.ranks.notes import Note, Notes, is_started_by_join
 from decent.ranks.world import World
 from decent.run.files import LINES, WRITER
+from decent.run.membership import is_caused_by_another_node
 from decent.run.ownership import free
 
 GRACE_S = 5  # for files that are being written, and for W&B
+
+
+def has_terminal(world: World) -> bool:
+    """Return whether this rank's log goes to the terminal. Under `decent join`, every machine has its own."""
+    return world.local_rank == 0 if is_started_by_join() else world.rank == 0
 
 
 def leave(world: World, error: BaseException) -> NoReturn:
@@ -27,26 +34,41 @@ def leave(world: World, error: BaseException) -> NoReturn:
     Process groups are not destroyed: on a GPU that waits for kernels, which may be waiting for a lost rank.
     """
     exit_code = getattr(error, "exit_code", 1)
+    notes = Notes.of(world)
+    torchrun_would_retry = world.restart_count < world.max_restarts
+
+    # A restart would repeat invalid input and an unreachable node, unless the node that is the cause leaves.
+    is_permanent = exit_code == 2 or isinstance(error, UnreachableError)
+    another_node_leaves = is_caused_by_another_node(world, error, has_trained=bool(notes.read(Note.HAS_TRAINED)))
+    gives_up = is_permanent and not another_node_leaves
+
     try:
-        _report(world, error)
+        message = _explain(error)
+        _report(world, error, message, gives_up=gives_up)
+        if another_node_leaves and torchrun_would_retry:
+            logger.info("This node stays in the run, and restarts its workers")
+
+        if gives_up:
+            notes.write(Note.GAVE_UP, exit_code)
+        if not another_node_leaves and not isinstance(error, PeerError):
+            notes.write(Note.OWN_ERROR, message)
         _flush()
     finally:  # Exit even if stderr cannot be written.
-        torchrun_would_retry = world.restart_count < world.max_restarts
-        if exit_code == 2 and torchrun_would_retry:
-            os.kill(os.getppid(), signal.SIGTERM)  # The same input would only fail again.
+        if gives_up and torchrun_would_retry and not is_started_by_join():  # `decent join` reads the note instead.
+            os.kill(os.getppid(), signal.SIGTERM)
         os._exit(exit_code)
 
 
-def _report(world: World, error: BaseException) -> None:
-    message = _explain(error)
-    logger.error(message)  # This goes to rank 0's terminal, and to the train.log of every disk.
+def _report(world: World, error: BaseException, message: str, *, gives_up: bool) -> None:
+    logger.error(message)  # This goes to the terminal, and to the train.log of every disk.
 
-    # Rank 0 prints every SetupError. Repeat one only on the node that caused it, which may have its own terminal.
+    # Rank 0 prints every SetupError. Repeat one only on another node that caused it, or that leaves a running run.
     if isinstance(error, SetupError):
-        should_print = error.rank == world.rank and world.rank >= world.local_world_size
+        leaves_the_others = gives_up and bool(world.established_ranks) and world.local_rank == 0
+        should_print = (error.rank == world.rank or leaves_the_others) and 0 not in world.node_ranks
     else:
-        should_print = world.rank != 0
-    if should_print:
+        should_print = True
+    if should_print and not has_terminal(world):
         print(f"rank {world.rank}: {message}", file=sys.stderr)
 
     if world.error_file:  # torchrun ends its own report with this message.
