@@ -25,6 +25,9 @@ OWNER = "owner.json"
 RENEW_S = 2
 STALE_S = 15
 
+# The modification time of a released owner's file: the year 2000. It is long ago, yet a zip archive can store it.
+_RELEASED_S = 946_684_800
+
 
 class Owner(TypedDict, total=False):
     """The contents of owner.json."""
@@ -85,7 +88,7 @@ def free() -> None:
         path, is_released = _owned.pop()
         is_released.set()
         with suppress(OSError):
-            os.utime(path, (0, 0))
+            os.utime(path, (_RELEASED_S, _RELEASED_S))
 
 
 def _keep_renewing(path: Path, owner: Owner, is_released: threading.Event) -> None:
@@ -111,7 +114,7 @@ def _is_being_renewed(path: Path) -> bool:
         time.sleep(RENEW_S / 10)
         renewed_s = _modification_time_s(path)
         if renewed_s != last_renewed_s:
-            return renewed_s > 0  # 0 means that the owner has just released it.
+            return renewed_s not in (0, _RELEASED_S)  # Older versions release a directory with the time 0.
     return False
 
 
