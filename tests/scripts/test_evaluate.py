@@ -1,6 +1,7 @@
 """scripts/evaluate.py against the definition of its numbers, with logits of `transformers`."""
 
 import math
+import tracemalloc
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from data.tokenizer import gpt2_encoding
 from model import total_loss
 from scripts import evaluate, export_hf
 from scripts.load_model import load_gpt
+from tests.data.token_formats import llm_c, npy, plain
 from tests.models import CONTEXT, save_model
 
 
@@ -41,6 +43,45 @@ def test_uniform_model_has_the_loss_of_chance(tmp_path, capsys):
         bits = 3 * math.log2(50257) / 12
         expected = f"{math.log(50257):.4f} nats per token, perplexity 50257, {bits:.4f} bits per byte"
         assert capsys.readouterr().out == f"{expected} in windows of 16 tokens; 3 tokens, 12 bytes\n"
+
+
+def test_every_format_gives_the_same_result(tmp_path, capsys):
+    save_model(tmp_path / "best_model.pth")
+    ids = [50256, *gpt2_encoding().encode("Who is there?\nThe rain.")]
+    files = {
+        "a.bin": (plain(ids), []),
+        "b.BIN": (llm_c(ids), []),
+        "c.npy": (npy(ids), []),
+        "d": (llm_c(ids * 3), [f"--max-tokens={len(ids)}"]),
+        "e.jsonl": (b'{"a": "The rain.", "q": "Who is there?"}', ["--text-key=q", "--text-key=a"]),
+    }
+    for name, (content, options) in files.items():
+        (tmp_path / name).write_bytes(content)
+        assert evaluate.main([str(tmp_path), str(tmp_path / name), "--device=cpu", *options]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert lines == lines[:1] * len(files)
+
+
+@pytest.mark.parametrize("vocab_size", [50257, 4096], ids=["same tokenizer", "another tokenizer"])
+def test_long_file_is_read_in_bounded_memory(tmp_path, monkeypatch, vocab_size):
+    """The first document is longer than a block, and most of its characters span several tokens."""
+    for module in ("data.shards", "scripts.evaluate"):
+        monkeypatch.setattr(f"{module}.BLOCK_TOKENS", 1000, raising=False)
+    documents = ["\u65e5\u672c\u8a9e \U0001f600 " * 20_000, *["The rain falls. " * 100] * 200]
+    ids = [token for text in documents for token in (50256, *gpt2_encoding().encode(text))]
+    (tmp_path / "a.bin").write_bytes(llm_c(ids))
+    encoding = gpt2_encoding(vocab_size)
+    gpt2_encoding(50257)
+
+    tracemalloc.start()
+    tokens, n_bytes = evaluate.read_tokens(tmp_path / "a.bin", "text", encoding)
+    next(evaluate.cut_windows(tokens, CONTEXT, stride=1, batch_size=4))
+    _, peak_bytes = tracemalloc.get_traced_memory()
+    tracemalloc.stop()
+
+    assert n_bytes == len("".join(documents).encode())
+    assert encoding.decode(tokens[:].tolist()).split("<|endoftext|>") == ["", *documents]
+    assert peak_bytes < len(ids)  # half the size of the file
 
 
 def test_overlapping_windows_skip_the_last_positions(tmp_path, capsys):
@@ -77,6 +118,8 @@ def test_context_length_option_matches_a_shorter_model(tmp_path, capsys):
         ("a.txt", b"\xff", [], "a.txt: not UTF-8 text"),
         ("a.bin", b"\xff\xff\xff\xff", [], "a.bin: contains token id 65535, but the gpt2 tokenizer ends at 50256"),
         ("a.txt", b"a", ["--stride", "17"], "--stride 17: must be between 1 and the context length, 16"),
+        ("a.txt", b"a", ["--max-tokens", "9"], "--max-tokens 9: must be at least 2, and needs a token file"),
+        ("a.npy", npy([]), [], "a.npy: contains no text"),
         ("a.txt", b"a", ["--batch-size", "0"], "--batch-size 0: must be at least 1"),
         ("a.txt", b"a", ["--context-length", "17"], "--context-length 17: must be between 1 and 16"),
         ("a.txt", b"a", ["--device", "moon"], "cannot be loaded on device moon: "),

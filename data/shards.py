@@ -1,0 +1,155 @@
+"""Find the files of a split, and read them as one sequence of tokens.
+
+A split is either the single file train.bin or val.bin, or shards with the split in their names, such as
+fineweb_train_000001.bin. The shards are read in place, as if they were concatenated in the order of their numbers.
+"""
+
+import bisect
+import itertools
+import os
+import re
+import weakref
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+
+from data.containers import split_of
+from data.token_files import EXTENSIONS, TOKEN, TokenError, TokenFile, Tokens
+
+BLOCK_TOKENS = 2**18  # A pass over a whole file holds this many tokens at a time.
+
+_NUMBER = re.compile(r"\d+(?![a-zA-Z\d])")  # Matches the number of a shard, but not the 10 of "fineweb10B".
+
+
+def list_token_files(data_dir: Path) -> list[Path]:
+    """Return the .bin and .npy files in a directory, in the order of their numbers. It need not exist."""
+    try:
+        names = [name for name in os.listdir(data_dir) if name.lower().endswith(EXTENSIONS)]
+    except OSError:
+        return []
+
+    visible_names = [name for name in names if not name.startswith(".")]
+    return [data_dir / name for name in sorted(visible_names, key=lambda name: (_numbers_in(name), name))]
+
+
+def list_shards(data_dir: Path, split: str) -> list[Path]:
+    """Return the token files in a directory that are named after a split."""
+    return [path for path in list_token_files(data_dir) if split_of(path.name) == split]
+
+
+def pattern_of(shards: Sequence[Path]) -> Path:
+    """Return a name for all shards, such as DIR/fineweb_train_*.bin. Raise a ValueError if they have none in common."""
+    first = shards[0]
+    pattern = _NUMBER.sub("*", first.name)
+    for shard in shards:
+        if _NUMBER.sub("*", shard.name) != pattern:
+            raise ValueError(
+                f"{first.parent}: {first.name} and {shard.name} are not shards of one dataset, because their names "
+                "differ by more than a number; move one kind away, or link the other into a directory of its own"
+            )
+    return first if len(shards) == 1 else first.with_name(pattern)
+
+
+def find_gap(shards: Sequence[Path]) -> Path | None:
+    """Return the first shard after which the numbering skips a number, or None."""
+    for shard, next_shard in itertools.pairwise(shards):
+        numbers = zip(_numbers_in(shard.name), _numbers_in(next_shard.name), strict=True)
+        if any(next_number > number + 1 for number, next_number in numbers):
+            return shard
+    return None
+
+
+def _numbers_in(name: str) -> list[int]:
+    return [int(number) for number in _NUMBER.findall(name)]
+
+
+class TokenReader:
+    """The tokens of one or more files. Like an array, it has a length and can be sliced, but a slice is read from disk.
+
+    It uses pread and not a memory map. The pages of a map count as this process's memory, and if the file gets
+    truncated, reading them kills the process (SIGBUS).
+    """
+
+    def __init__(self, files: Sequence[TokenFile]) -> None:
+        self.files = files
+
+        # The position of each file's first token, followed by the total number of tokens.
+        self.starts = [0, *itertools.accumulate(file.n_tokens for file in files)]
+
+        # There may be more shards than a process may open, so the later ones are opened for each read.
+        n_kept_open = max(1, os.sysconf("SC_OPEN_MAX") // 8)
+        self._descriptors: list[int] = []
+        finalizer = weakref.finalize(self, _close_all, self._descriptors)
+        finalizer.atexit = False  # The prefetch thread may still be reading when the interpreter exits.
+        self._descriptors.extend(os.open(file.path, os.O_RDONLY) for file in files[:n_kept_open])
+
+    def __len__(self) -> int:
+        return self.starts[-1]
+
+    def __getitem__(self, span: slice) -> Tokens:
+        start, stop, step = span.indices(len(self))
+        assert step == 1, "only consecutive tokens can be read"
+
+        tokens = np.empty(max(0, stop - start), TOKEN)
+        self.read_into_(tokens, start)
+        return tokens
+
+    def blocks(self, start: int = 0, stop: int | None = None) -> Iterator[Tokens]:
+        """Yield self[start:stop] in blocks of BLOCK_TOKENS."""
+        stop = len(self) if stop is None else min(stop, len(self))
+        for position in range(start, stop, BLOCK_TOKENS):
+            yield self[position : min(position + BLOCK_TOKENS, stop)]
+
+    def path_at(self, position: int) -> Path:
+        """Return the file that holds the token at a position."""
+        return self.files[bisect.bisect_right(self.starts, position) - 1].path
+
+    def read_into_(self, destination: Tokens, start: int) -> None:
+        """Fill an array with the tokens from `start` on. Items beyond the last token are left as they are."""
+        position = start
+        stop = min(start + len(destination), self.starts[-1])
+
+        while position < stop:
+            index = bisect.bisect_right(self.starts, position) - 1
+            end = min(stop, self.starts[index + 1])
+            self._read_file(index, destination[position - start : end - start], position - self.starts[index])
+            position = end
+
+    def _read_file(self, index: int, destination: Tokens, first_token: int) -> None:
+        file = self.files[index]
+        is_kept_open = index < len(self._descriptors)
+        descriptor = self._descriptors[index] if is_kept_open else _reopen(file)
+
+        try:
+            n_bytes_read = os.preadv(descriptor, [destination.data], file.header_bytes + first_token * TOKEN.itemsize)
+        finally:
+            if not is_kept_open:
+                os.close(descriptor)
+
+        if n_bytes_read < destination.nbytes:
+            raise _changed_in_use(file, "truncated")
+
+
+def _reopen(file: TokenFile) -> int:
+    try:
+        descriptor = os.open(file.path, os.O_RDONLY)
+    except FileNotFoundError:
+        raise _changed_in_use(file, "removed") from None
+
+    if os.fstat(descriptor).st_size != file.n_bytes:
+        os.close(descriptor)
+        raise _changed_in_use(file, "changed")
+    return descriptor
+
+
+def _changed_in_use(file: TokenFile, change: str) -> TokenError:
+    return TokenError(
+        f"{file.path}: was {change} during training (it had {file.n_tokens} tokens); "
+        "restore the file, and do not modify it while a run is using it"
+    )
+
+
+def _close_all(descriptors: list[int]) -> None:
+    for descriptor in descriptors:
+        os.close(descriptor)

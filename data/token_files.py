@@ -1,0 +1,220 @@
+"""Recognize a file of token ids, and check it against its header.
+
+Tokens are little-endian uint16 in all three formats, which differ only in what comes before them:
+
+    nanoGPT (.bin)                  nothing
+    llm.c, modded-nanogpt (.bin)    256 int32: a magic number, a version, the number of tokens, and zeros
+    build-nanogpt (.npy)            NumPy's header, with the dtype and the shape
+
+Any bytes can be read as token ids, and a model would train on them without complaint. So this module also recognizes
+the files that are most likely to be taken for tokens by mistake.
+"""
+
+import io
+import os
+import re
+from pathlib import Path
+from typing import NamedTuple
+
+import numpy as np
+import numpy.typing as npt
+
+from decent.run.contents import TENSOR_FORMATS, container_of, format_of
+
+TOKEN = np.dtype("<u2")  # One token on disk.
+Tokens = npt.NDArray[np.uint16]
+
+EXTENSIONS = (".bin", ".npy")
+LLM_C_HEADER_BYTES = 1024
+
+_HEAD_BYTES = 2**14  # The checks look at this much of a file.
+_MIN_TOKENS_TO_JUDGE = 32  # Fewer tokens could look like anything.
+_MIN_BYTES_OF_A_FORMAT = 12
+_GPT2_VOCAB_SIZE = 50257
+
+# A text has no control characters, whereas the upper byte of every common token is one. A short text must be ASCII.
+_TEXT = re.compile(rb"[\t\n\r -~]*|[^\0-\x08\x0e-\x1f]{256,}")
+
+
+class TokenError(ValueError):
+    """Invalid token data, which may be discovered in the middle of training. The message is one line."""
+
+    exit_code = 2
+
+
+class TokenFile(NamedTuple):
+    """A checked file, whose tokens follow its header and reach to its end."""
+
+    path: Path
+    header_bytes: int
+    n_tokens: int
+
+    @property
+    def n_bytes(self) -> int:
+        return self.header_bytes + self.n_tokens * TOKEN.itemsize
+
+
+def is_token_file(path: Path) -> bool:
+    """Return whether a file is meant to hold tokens and not text, judging by its extension or its header."""
+    if path.suffix.lower() in EXTENSIONS:
+        return True
+    if not path.is_file():
+        return False
+
+    with open(path, "rb") as file:
+        return format_of(file.read(_HEAD_BYTES)) in ("llm.c tokens", "npy")
+
+
+def check_token_file(path: Path, remedy: str) -> TokenFile:
+    """Return the layout of a token file, or raise a ValueError that says what else it is.
+
+    Args:
+        remedy: how to replace a file that is empty or truncated and has no header, such as "download it again".
+    """
+    with open(path, "rb") as file:
+        n_bytes = os.fstat(file.fileno()).st_size
+        head = file.read(_HEAD_BYTES)
+
+    try:
+        file_format = format_of(head)
+        if file_format == "npy":
+            return _check_npy(path, head, n_bytes)
+        if file_format == "llm.c tokens":
+            return _check_llm_c(path, head, n_bytes)
+
+        _require_no_other_format(head)
+        if path.suffix.lower() == ".npy":
+            raise ValueError("lacks the header of a .npy file; if it holds plain uint16 token ids, rename it to .bin")
+        if n_bytes == 0 or n_bytes % TOKEN.itemsize:
+            raise ValueError(f"is empty or truncated within a 2-byte token; remove it and {remedy}")
+
+        plain_file = TokenFile(path, header_bytes=0, n_tokens=n_bytes // TOKEN.itemsize)
+        _require_16_bits(plain_file, head)
+        _require_little_endian(head)
+        return plain_file
+    except ValueError as error:
+        raise ValueError(f"{path}: {error}") from None
+
+
+def _check_npy(path: Path, head: bytes, n_bytes: int) -> TokenFile:
+    stream = io.BytesIO(head)
+    try:
+        is_version_1 = np.lib.format.read_magic(stream) == (1, 0)
+        read_header = np.lib.format.read_array_header_1_0 if is_version_1 else np.lib.format.read_array_header_2_0
+        shape, _, dtype = read_header(stream)
+    except Exception:  # The header is a Python literal, whose parser has several kinds of exceptions.
+        raise ValueError("is truncated or damaged within its .npy header; download or create it again") from None
+
+    if dtype.kind not in "iu":
+        raise ValueError(f"is a NumPy array of {dtype.name}, not of token ids, which must be uint16")
+    if dtype != TOKEN or len(shape) != 1:
+        byte_order = "big-endian " if dtype.byteorder == ">" else ""
+        raise ValueError(
+            f"is an array of {byte_order}{dtype.name} with shape {shape}, but tokens must be a flat array of uint16; "
+            "if all ids are below 65,536, convert it with np.save(path, np.load(path).ravel().astype('<u2'))"
+        )
+
+    file = TokenFile(path, header_bytes=stream.tell(), n_tokens=shape[0])
+    _require_stated_size(file, n_bytes)
+    return file
+
+
+def _check_llm_c(path: Path, head: bytes, n_bytes: int) -> TokenFile:
+    if n_bytes < LLM_C_HEADER_BYTES:
+        raise ValueError("is truncated within its llm.c header; download or create it again")
+
+    _, version, n_tokens = np.frombuffer(head, "<u4", count=3).tolist()
+    actual_tokens = (n_bytes - LLM_C_HEADER_BYTES) // TOKEN.itemsize
+
+    # llm.c writes 32-bit ids for Llama 3, as version 7.
+    _require_16_bits(TokenFile(path, LLM_C_HEADER_BYTES, actual_tokens), head)
+    if version != 1:
+        raise ValueError(f"has version {version} of llm.c's format, but only version 1 (16-bit token ids) is supported")
+
+    file = TokenFile(path, LLM_C_HEADER_BYTES, n_tokens)
+    _require_stated_size(file, n_bytes)
+    return file
+
+
+def _require_stated_size(file: TokenFile, n_bytes: int) -> None:
+    """Raise a ValueError unless a file of n_bytes ends where its header says."""
+    if n_bytes < file.n_bytes:
+        n_present = (n_bytes - file.header_bytes) // TOKEN.itemsize
+        raise ValueError(
+            f"is truncated: its header says {file.n_tokens:,} tokens, but it contains {n_present:,}; "
+            "download or copy it again"
+        )
+    if n_bytes > file.n_bytes:
+        raise ValueError(
+            f"has {n_bytes - file.n_bytes:,} bytes after the {file.n_tokens:,} tokens that its header says; if shards "
+            "were concatenated, use them as separate files instead, in the directory that data_dir names"
+        )
+
+
+def _require_no_other_format(head: bytes) -> None:
+    """Raise a ValueError if a file without a token header starts like a compressed file, a model or a text."""
+    if len(head) < _MIN_BYTES_OF_A_FORMAT:
+        return
+
+    container = container_of(head)  # This raises for the formats that need special advice.
+    if container == "zip":
+        raise ValueError("is a zip archive, a .npz file or a PyTorch file, not a token file; extract its tokens first")
+    if container in ("gzip", "bzip2", "xz", "zstd", "tar"):
+        raise ValueError(f"is a {container} file, not a token file; unpack it first")
+    if container in TENSOR_FORMATS:
+        raise ValueError(f"is a {container} file, not a token file; if it holds token ids, save them as a uint16 .npy")
+    if container:
+        raise ValueError(f"has the {container} format, and is not a token file; tokenize it with `decent prepare`")
+
+    is_text = bool(_TEXT.fullmatch(head)) and len(set(head)) > 8
+    if is_text:
+        start = head[:40].decode(errors="replace")
+        raise ValueError(
+            f"is text ({start!r}...), not a token file; "
+            "download it again if that is an error page, or else tokenize it with `decent prepare`"
+        )
+
+
+def _tokens_in(head: bytes, header_bytes: int) -> Tokens:
+    return np.frombuffer(head, TOKEN, count=len(head) // TOKEN.itemsize)[header_bytes // TOKEN.itemsize :]
+
+
+def _require_16_bits(file: TokenFile, head: bytes) -> None:
+    """Raise a ValueError if the file appears to hold 32-bit or 64-bit token ids."""
+    tokens = _tokens_in(head, file.header_bytes)
+    if len(tokens) < _MIN_TOKENS_TO_JUDGE:
+        return
+
+    # If wider ids are read as uint16, every second value is an upper half, which is zero or nearly so.
+    lower_halves = tokens[::2]
+    upper_halves = tokens[1::2]
+    has_wide_ids = upper_halves.max() < 4 < lower_halves.max()
+    if not has_wide_ids:
+        return
+
+    bits = 32 if lower_halves[1::2].any() else 64
+    n_ids = file.n_tokens // (bits // 16)
+    max_id = np.memmap(file.path, f"<u{bits // 8}", "r", offset=file.header_bytes, shape=n_ids).max()
+
+    if max_id >= 2**16:
+        advice = f"token id {max_id} does not fit, so tokenize the text again with at most 65,536 tokens"
+    else:
+        offset = f", offset={file.header_bytes}" if file.header_bytes else ""
+        advice = f"convert it with np.fromfile(path, np.int{bits}{offset}).astype(np.uint16).tofile(path)"
+    raise ValueError(f"contains {bits}-bit token ids, but only 16-bit ids are supported; {advice}")
+
+
+def _require_little_endian(head: bytes) -> None:
+    """Raise a ValueError if the ids fit a common vocabulary only with their bytes swapped."""
+    tokens = _tokens_in(head, header_bytes=0)
+    if len(tokens) < 256 or len(np.unique(tokens)) < 16:
+        return
+
+    # The lower byte of an id takes all values, so swapping the bytes of a correct file gives ids up to 65,535.
+    max_id = tokens.max()
+    max_swapped_id = tokens.byteswap().max()
+    if any(max_swapped_id < vocab_size <= max_id for vocab_size in (256, _GPT2_VOCAB_SIZE)):
+        raise ValueError(
+            "contains big-endian token ids, but they must be little-endian; "
+            "convert it with np.fromfile(path, '>u2').astype('<u2').tofile(path)"
+        )
