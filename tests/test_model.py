@@ -1,14 +1,18 @@
 """GPT: its logits, names and initialization against GPT-2's, the loss and its gradients, and sampling."""
 
 import math
+from contextlib import suppress
+from typing import get_args
 
 import pytest
 import torch
+import torch.nn.functional as F
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from pydantic import ValidationError
 from transformers import GPT2Config, GPT2LMHeadModel, TopPLogitsWarper
 
-from config import ModelConfig
+from config import Config, ModelConfig
 from model import GPT, from_hugging_face
 
 CONTEXT = 12
@@ -146,6 +150,84 @@ def test_greedy_sampling_takes_the_most_likely_token(reference, top_k):
         idx, seen = torch.cat([idx, new], dim=1), torch.cat([seen, new], dim=1)
     assert torch.equal(out, idx)
     assert len(out.unique()) > 4
+
+
+def variants_of_the_model():
+    """Return the default model, and one for each other setting of each key of [model], also of a new key."""
+    sizes = {"n_layers": 2, "n_heads": 2, "n_embd": 16, "vocab_size": 50}
+    variants = {"default": ModelConfig(**sizes)}
+
+    for key, field in ModelConfig.model_fields.items():
+        choices = [choice for choice in get_args(field.annotation) if isinstance(choice, str | int)]
+        for value in choices or (True, False, 1, 4, 0.5):
+            if key not in sizes and value != field.default:
+                with suppress(ValidationError):
+                    variants[f"{key}={value}"] = ModelConfig.model_validate({**sizes, key: value}, strict=True)
+    return variants
+
+
+def sensitive_model(cfg, context_length):
+    """Return a model with weights so large that every layer affects the logits."""
+    torch.manual_seed(0)
+    model = GPT(cfg, context_length).eval()
+    for p in model.parameters():
+        p.detach().add_(torch.randn_like(p), alpha=0.3)
+    return model
+
+
+def assert_greedy_tokens_are_the_most_likely(model):
+    text = continued(model, tokens(2, 3), model.context_length - 2, temperature=0.0)
+    with torch.no_grad():
+        logits = logits_of(model, text[:, :-1])[:, 2:]
+    torch.testing.assert_close(logits.gather(2, text[:, 3:, None])[..., 0], logits.amax(dim=2), rtol=0, atol=1e-4)
+
+
+@pytest.mark.parametrize("variant", variants_of_the_model())
+@torch.no_grad()
+def test_cached_logits_equal_a_full_pass_at_every_position(variant):
+    model = sensitive_model(variants_of_the_model()[variant], Config().train.context_length)
+    idx = tokens(1, model.context_length)
+    caches = [[] for _ in model.h]
+    cached = [model._next_logits(idx[:, [i]], caches, start=i) for i in range(model.context_length)]
+
+    advice = "generate() disagrees with forward(): see how Attention.forward uses `past`"
+    torch.testing.assert_close(torch.stack(cached, dim=1), logits_of(model, idx), rtol=0, atol=1e-3, msg=advice)
+    assert_greedy_tokens_are_the_most_likely(sensitive_model(model.cfg, 64))
+
+
+def attend_with(change):
+    """Return an attention function that takes positions from the shapes of its arguments, which ignores the cache."""
+    attend = F.scaled_dot_product_attention
+
+    def changed(q, k, v, **options):
+        distances = torch.arange(q.shape[2])[:, None] - torch.arange(k.shape[2])
+        if change == "scaled by position":
+            return attend(q * torch.arange(1, q.shape[2] + 1).log()[:, None], k, v, **options)
+        if change == "sliding window" and q.shape[2] > 1:
+            return attend(q, k, v, (distances >= 0) & (distances < 40))
+        return attend(q, k, v, **options)
+
+    return changed
+
+
+@pytest.mark.parametrize("change", ["scaled by position", "sliding window", "output layer"])
+def test_generate_does_without_a_cache_that_a_change_has_broken(monkeypatch, change):
+    monkeypatch.setattr(F, "scaled_dot_product_attention", attend_with(change))
+    if change == "output layer":
+        forward = GPT.forward
+        monkeypatch.setattr(GPT, "forward", lambda model, idx: (forward(model, idx)[0].flip(-1), None))
+
+    with pytest.warns(UserWarning, match="the key-value cache gives other logits"):
+        assert_greedy_tokens_are_the_most_likely(sensitive_model(TINY, 64))
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_rounding_does_not_turn_the_cache_off(dtype):
+    model = sensitive_model(TINY, 64).to(dtype)
+    state = torch.get_rng_state()
+    with torch.autocast("cpu"):
+        assert continued(model, tokens(1, 3), 61, temperature=0.0).shape == (1, 64)  # A warning would be an error.
+    assert torch.equal(torch.get_rng_state(), state)
 
 
 @given(vocab_size=st.integers(1, 60), top_k=st.integers(1, 60), seed=st.integers(0, 2**32))
