@@ -3,13 +3,18 @@
 import json
 
 import pytest
+import torch
 import torch.nn.functional as F
 from tokenizers import Tokenizer
-from transformers import pipeline
+from transformers import AutoConfig, AutoTokenizer, pipeline
 
+from config import ModelConfig
 from data.tokenizer import gpt2_encoding
+from data.vocabulary import keep_encoding, read_encoding
+from model import GPT
 from scripts import export_hf
 from tests.models import save_model
+from tests.test_vocabularies import byte_pairs
 
 
 def test_export_has_gpt2s_tokenizer_and_the_context_length(tmp_path):
@@ -38,6 +43,81 @@ def test_modified_architecture_is_not_exported(tmp_path, monkeypatch, refusal, l
     monkeypatch.setattr(f"{layer}.forward", forward)
     assert "only plain GPT-2 can be exported" in refusal(export_hf.main, tmp_path, tmp_path / "hf")
     assert [path.name for path in tmp_path.iterdir()] == ["best_model.pth"]
+
+
+def test_change_late_in_the_context_is_not_exported(tmp_path):
+    gpt = GPT(ModelConfig(n_layers=1, n_heads=2, n_embd=8, vocab_size=4096), 200).eval()
+    is_late = torch.arange(200)[:, None] >= 199
+    gpt.h[0].attn.register_forward_hook(lambda _, __, y: y + is_late[: y.shape[1]] * torch.arange(8))
+    with pytest.raises(ValueError, match="different logits, first at position 199"):
+        export_hf.write_model(gpt, gpt2_encoding(4096), tmp_path)
+
+
+def narrow_mlp(gpt):
+    gpt.h[0].mlp.c_fc, gpt.h[0].mlp.c_proj = torch.nn.Linear(8, 16), torch.nn.Linear(16, 8)
+
+
+@pytest.mark.parametrize(
+    ("change", "message"),
+    [
+        (lambda gpt: delattr(gpt, "wpe"), "lacks the layer wpe"),
+        (lambda gpt: gpt.h.pop(1), "lacks the layer h.1.ln_1"),
+        (narrow_mlp, r"h.0.mlp.c_fc has shape \(16, 8\), not \(32, 8\)"),
+        (lambda gpt: gpt.ln_f.weight.data.fill_(torch.nan), "logits are not finite"),
+    ],
+)
+def test_other_parameters_than_gpt2s_are_not_exported(tmp_path, change, message):
+    gpt = save_model(tmp_path / "best_model.pth", vocab_size=4096)
+    change(gpt)
+    with pytest.raises(ValueError, match=message):
+        export_hf.write_model(gpt, gpt2_encoding(4096), tmp_path)
+
+
+@pytest.mark.parametrize(
+    "settings",
+    [
+        {},
+        {"tokenizer_class": "GPT2Tokenizer", "bos_token": "<s>", "pad_token": "<pad>"},
+        {"tokenizer_class": "GPT2TokenizerFast", "additional_special_tokens": ["<s>", "<pad>"]},
+        {"tokenizer_class": "GPT2Tokenizer", "extra_special_tokens": ["<pad>"], "unk_token": None},
+        {"tokenizer_class": "PreTrainedTokenizerFast", "eos_token": "<|endoftext|>"},
+    ],
+)
+def test_special_tokens_survive_fine_tuning_and_export(tmp_path, settings):
+    original, run, exported = (tmp_path / name for name in ("original", "run", "exported"))
+    original.mkdir()
+    tokenizer = byte_pairs()
+    tokenizer.no_padding()
+    tokenizer.add_special_tokens(["<s>", "<pad>"])
+    tokenizer.save(str(original / "tokenizer.json"))
+    (original / "tokenizer_config.json").write_text(json.dumps(settings))
+    (original / "config.json").write_text('{"model_type": "gpt2"}')
+
+    # A run saves the tokenizer of its initial model, and may have to replace those files later.
+    run.mkdir()
+    save_model(run / "best_model.pth", vocab_size=302)
+    keep_encoding(read_encoding(original), run)
+    keep_encoding(None, run)
+    keep_encoding(read_encoding(original), run)
+    assert export_hf.main([str(run), str(exported)]) == 0
+
+    before, after = (AutoTokenizer.from_pretrained(folder) for folder in (original, exported))
+    assert after.special_tokens_map == before.special_tokens_map
+    assert sorted(after.all_special_ids) == sorted(before.all_special_ids)
+    config = AutoConfig.from_pretrained(exported)
+    assert (config.bos_token_id, config.pad_token_id) == (before.bos_token_id or 0, before.pad_token_id)
+
+
+def test_export_of_an_older_run_gets_gpt2s_special_tokens(tmp_path):
+    save_model(tmp_path / "best_model.pth")
+    assert export_hf.main([str(tmp_path), str(tmp_path / "gpt2")]) == 0
+    encoding = read_encoding(tmp_path / "gpt2")
+    encoding.settings = {"eos_token": "<|endoftext|>"}
+    keep_encoding(encoding, tmp_path)
+
+    assert export_hf.main([str(tmp_path), str(tmp_path / "tuned")]) == 0
+    for name in ("gpt2", "tuned"):
+        assert AutoTokenizer.from_pretrained(tmp_path / name).bos_token_id == 50256
 
 
 def test_source_directory_is_not_overwritten(tmp_path, refusal):
