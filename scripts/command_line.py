@@ -8,7 +8,7 @@ from pathlib import Path
 
 from decent.run.files import make_directory, new_file
 
-DEVICE_HELP = "device such as cpu, cuda or cuda:1 (default: cuda if available, else cpu)"
+DEVICE_HELP = "device such as cpu, cuda, cuda:1 or mps (default: cuda if available, else cpu)"
 
 
 def make_parser(description: str | None) -> argparse.ArgumentParser:

@@ -20,6 +20,7 @@ def split(folder, texts, val_fraction=None):
     return gpt2_encoding().decode(train), gpt2_encoding().decode(val)
 
 
+@pytest.mark.linux
 def test_full_disk_is_named(tmp_path):
     np.array(gpt2_encoding().encode("A line.\n" * 99), "<u2").tofile(tmp_path / "train.bin")
     (tmp_path / "val.bin").symlink_to("/dev/full")

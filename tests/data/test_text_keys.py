@@ -2,6 +2,7 @@
 
 import csv
 import json
+import pickle
 from unittest.mock import Mock
 
 import numpy as np
@@ -59,7 +60,18 @@ def test_fields_of_a_hub_dataset_are_joined(tmp_path, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     monkeypatch.setattr("huggingface_hub.HfApi.dataset_info", lambda *_, **__: Mock(sha="1234567890"))
     write_rows(tmp_path / "train.parquet", ROWS)
-    assert documents_of(hub_dataset(str(tmp_path), None, None, KEYS)) == DOCUMENTS
+    corpus = hub_dataset(str(tmp_path), None, None, KEYS)
+    assert documents_of(corpus) == DOCUMENTS
+    assert pickle.dumps(corpus)  # for spawned workers
+
+
+def test_spawned_workers_prepare_the_same_tokens(tmp_path, monkeypatch):
+    """macOS spawns its processes, so they get the job, with its keys and row groups, as a pickle."""
+    arguments = ("--input", write_rows(tmp_path / "a.parquet", ROWS), *(f"--text-key={key}" for key in KEYS))
+    run_main(*arguments, "--out", tmp_path / "forked")
+    monkeypatch.setattr("data.prepare.get_start_method", lambda: "spawn")
+    run_main(*arguments, "--out", tmp_path / "spawned")
+    assert (tmp_path / "spawned/train.bin").read_bytes() == (tmp_path / "forked/train.bin").read_bytes()
 
 
 def test_preparation_starts_over_when_a_key_is_added(tmp_path):
