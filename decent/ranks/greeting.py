@@ -33,15 +33,22 @@ class Greeting(NamedTuple):
     transport: Transport = "nccl"  # the one that this rank asks for
     has_amd_gpu: bool = False  # torch calls it "cuda" too, but its RCCL cannot talk to NCCL.
     is_macos: bool = False
+    local_world_size: int = 1
 
 
-def greet(world: Launch, ask_all_ranks: AskAll) -> Transport:
-    """Return the transport that all ranks use, or raise an error on all if they cannot work together. A collective."""
+class Agreement(NamedTuple):
+    transport: Transport  # the same on all ranks
+    node_ranks: range  # the ranks on this node
+
+
+def greet(world: Launch, ask_all_ranks: AskAll) -> Agreement:
+    """Return how the ranks will communicate, or raise an error on all if they cannot. A collective."""
     local = _introduce(world)
     greetings = [Greeting(*fields[: len(local)]) for fields in ask_all_ranks("device", local)]
 
     require_compatible(greetings)
-    return choose_transport(greetings, has_other_nodes=world.has_other_nodes)
+    transport = choose_transport(greetings, has_other_nodes=world.has_other_nodes)
+    return Agreement(transport, find_node(greetings, world.rank))
 
 
 def require_compatible(greetings: Sequence[Greeting]) -> None:
@@ -79,6 +86,14 @@ def choose_transport(greetings: Sequence[Greeting], *, has_other_nodes: bool) ->
     return "nccl"
 
 
+def find_node(greetings: Sequence[Greeting], rank: int) -> range:
+    """Return the ranks on the node of this one. Its local rank cannot tell: with --virtual-local-rank, all are 0."""
+    node = range(0)
+    while rank not in node:
+        node = range(node.stop, node.stop + greetings[node.stop].local_world_size)
+    return node
+
+
 def _introduce(world: Launch) -> Greeting:
     driver_problem = ""
     if world.device_choice in ("auto", "cuda"):
@@ -100,4 +115,5 @@ def _introduce(world: Launch) -> Greeting:
         transport=world.transport,
         has_amd_gpu=world.device.type == "cuda" and torch.version.hip is not None,
         is_macos=sys.platform == "darwin",
+        local_world_size=world.local_world_size,
     )

@@ -7,7 +7,7 @@ small values (World)              gloo    gloo                      gloo
 """
 
 import ctypes
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import nullcontext
 from datetime import timedelta
 from functools import partial
@@ -17,7 +17,7 @@ from weakref import WeakMethod, WeakSet, ref
 import torch
 import torch.distributed as dist
 
-from decent.ranks.launch import Launch, Transport
+from decent.ranks.launch import Transport
 from decent.ranks.sockets import Inodes, recording_sockets, shut_down
 from decent.ranks.waiting import run_interruptibly, waits_are_aborted
 
@@ -29,6 +29,7 @@ CLOSED = "this model was wrapped inside a connected() block that has ended: wrap
 cpu_group: dist.ProcessGroup | None = None
 _cpu_group_parent: ref[dist.ProcessGroup] | None = None  # the default group for which cpu_group was chosen
 
+_node_ranks: Collection[int] = ()  # inside connected()
 _groups: WeakSet[dist.ProcessGroup] = WeakSet()
 _nccl_groups: WeakSet[dist.ProcessGroup] = WeakSet()
 _gloo_sockets: Inodes = {}  # never NCCL's: see disconnect_groups()
@@ -55,8 +56,16 @@ def open_default_group(
     device: torch.device,
     timeout_s: float | None,
     transport: Transport = "nccl",
+    node_ranks: Collection[int] = (),
 ) -> None:
-    """Create the default process group: NCCL on GPUs, and gloo on CPUs or with the transport "host". A collective."""
+    """Create the default process group: NCCL on GPUs, and gloo on CPUs or with the transport "host". A collective.
+
+    Args:
+        node_ranks: the ranks on this node, for new_island_group().
+    """
+    global _node_ranks
+    _node_ranks = node_ranks
+
     uses_nccl = device.type == "cuda" and transport == "nccl"
     timeout = group_timeout(timeout_s, device if uses_nccl else CPU)
     init_process_group = partial(
@@ -119,7 +128,7 @@ def new_island_group(device: torch.device, timeout_s: float | None, ranks: Seque
 
     The GPUs of one node use NCCL, whatever the transport between nodes is.
     """
-    is_on_this_node = set(ranks) <= set(Launch.from_env().node_ranks)
+    is_on_this_node = all(rank in _node_ranks for rank in ranks)
     if device.type == "cuda" and is_on_this_node:
         return _create_group("nccl", device, timeout_s, ranks)
     return new_group(device, timeout_s, ranks)
@@ -159,7 +168,7 @@ def close_at_end(close: Callable[[], object]) -> None:
 
 def close_groups() -> None:
     """Destroy all process groups, whoever refers to them."""
-    global cpu_group
+    global cpu_group, _node_ranks
     while _closers:
         close = _closers.pop()()
         if close is not None:
@@ -172,6 +181,7 @@ def close_groups() -> None:
         dist.destroy_process_group()
 
     cpu_group = None
+    _node_ranks = ()
     _nccl_groups.clear()
     _gloo_sockets.clear()
 

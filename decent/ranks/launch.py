@@ -94,7 +94,7 @@ class Launch:
 
     @property
     def node_ranks(self) -> range:
-        """The ranks on this node."""
+        """The ranks on this node, as far as the local rank tells. The greeting finds them under any launcher."""
         first_rank = self.rank - self.local_rank
         return range(first_rank, first_rank + self.local_world_size)
 
