@@ -15,9 +15,11 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
+from subprocess import PIPE
 from typing import Any
 
 import numpy as np
@@ -215,6 +217,17 @@ class Launcher:
 
         with open(place / "err", "a") as stderr:
             return subprocess.Popen(command, cwd=place, env=self.environment(place, env), stderr=stderr, text=True)
+
+
+@contextmanager
+def open_launcher(folder: Path, *, first: str = "") -> Iterator[Launcher]:
+    """Start a fork server, which runs the Python code `first` before it imports torch, and yield its Launcher."""
+    command = [sys.executable, "-c", f"{first}\nfrom tests import fork_server\nfork_server.main()"]
+    env = {**os.environ, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
+    env["OBJC_DISABLE_INITIALIZE_FORK_SAFETY"] = "YES"  # Otherwise macOS aborts a fork that uses a system framework.
+
+    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True, env=env, cwd=ROOT) as server:
+        yield Launcher(folder, server)
 
 
 def _write_corpus(directory: Path) -> None:

@@ -1,0 +1,192 @@
+"""A mock GPU that computes real values with the CPU's kernels (values.cpp), so that whole runs can be compared bitwise.
+
+The training loop, torch's DDP, gloo and the copies between host and device are real. gloo also stands in for NCCL.
+NCCL itself, concurrent streams, pinned memory, torch.compile and a GPU's own rounding are not tested.
+
+    build(kind)       compiles the mock
+    load(library)     makes torch a build for that kind of GPU; it must run before torch is imported
+    plug_in(kind)     gives this process the GPU
+
+The fixtures `cuda_launcher` and `mps_launcher` do the first two, and a worker does the last in its `first` code.
+"""
+
+import ctypes
+import hashlib
+import importlib.metadata
+import importlib.util
+import os
+import subprocess
+import threading
+from contextlib import nullcontext
+from pathlib import Path
+from typing import Any, Literal
+
+Kind = Literal["cuda", "mps"]
+
+SOURCE = Path(__file__).with_suffix(".cpp")
+MEMORY_BYTES = 8 * 10**9
+
+_library: ctypes.CDLL  # load() sets it.
+
+
+def build(kind: Kind) -> Path:
+    """Return the compiled mock. It is cached, because compiling takes half a minute."""
+    digest = hashlib.sha256(SOURCE.read_bytes() + importlib.metadata.version("torch").encode()).hexdigest()
+    library = SOURCE.parent / "__pycache__" / f"{kind}-{digest[:16]}.so"
+    if library.exists():
+        return library
+
+    library.parent.mkdir(exist_ok=True)
+    unfinished = library.with_suffix(f".{os.getpid()}.tmp")
+    options = ["-std=c++20", "-shared", "-fPIC", f"-DKIND={kind.upper()}", f"-DIS_MPS={int(kind == 'mps')}"]
+    paths = ["-I", _torch_dir() / "include", "-L", _torch_dir() / "lib"]
+    subprocess.run(["g++", *options, *paths, "-o", unfinished, SOURCE, "-lc10", "-ltorch_cpu"], check=True)
+    return unfinished.replace(library)
+
+
+def load(library: str) -> None:
+    """Register the mock with torch's libraries, which look for a GPU only once, while torch is imported."""
+    global _library
+    ctypes.CDLL(str(_torch_dir() / "lib/libtorch_global_deps.so"), mode=ctypes.RTLD_GLOBAL)
+    for name in ("libc10.so", "libtorch_cpu.so"):
+        ctypes.CDLL(str(_torch_dir() / "lib" / name))
+    _library = ctypes.CDLL(library)
+
+
+def plug_in(kind: Kind, *, has_bfloat16: bool = False) -> None:
+    """Give this worker a GPU. Without bfloat16, Muon computes on it exactly as on a CPU."""
+    index = int(os.environ.get("LOCAL_RANK", "0"))
+    _library.plug_in(index)
+    os.environ.pop("CUDA_VISIBLE_DEVICES", None)
+
+    _mock_generator(kind)
+    _mock_attention()
+    if kind == "mps":
+        _mock_mps()
+    else:
+        _mock_cuda(index, has_bfloat16=has_bfloat16)
+        _mock_nccl()
+
+
+class Stream:
+    """A CUDA stream or event. Kernels run at once, and asynchronous copies arrive when the host asks for them."""
+
+    def __init__(self, *_: Any, **__: Any) -> None: ...
+
+    def synchronize(self, *_: Any) -> None:
+        _library.synchronize()
+
+    def query(self) -> bool:
+        self.synchronize()
+        return True
+
+    def record_event(self) -> "Stream":
+        return self
+
+    def wait_stream(self, *_: Any) -> None: ...
+
+    wait_event = record = wait_stream
+
+
+def _torch_dir() -> Path:
+    spec = importlib.util.find_spec("torch")
+    assert spec is not None
+    return Path(str(spec.origin)).parent
+
+
+def _mock_generator(kind: Kind) -> None:
+    import torch
+
+    def get_rng_state(*_: Any) -> torch.Tensor:
+        state = torch.empty_like(torch.get_rng_state())
+        _library.get_generator_state(ctypes.c_void_p(state.data_ptr()))
+        return state
+
+    module = getattr(torch, kind)
+    module.get_rng_state = get_rng_state
+    module.set_rng_state = lambda state, *_: _library.set_generator_state(ctypes.c_void_p(state.data_ptr()))
+    module.manual_seed = module.manual_seed_all = lambda seed: _library.seed_generator(ctypes.c_uint64(seed))
+
+
+def _mock_attention() -> None:
+    """Choose the kernel that a CPU would. This build of torch knows none for a GPU."""
+    import torch
+
+    def attention(q, k, v, attn_mask=None, dropout_p=0.0, is_causal=False):
+        if dropout_p > 0 or attn_mask is not None:
+            return torch._scaled_dot_product_attention_math(q, k, v, attn_mask, dropout_p, is_causal)[0]
+        return torch._scaled_dot_product_flash_attention_for_cpu(q, k, v, is_causal=is_causal)[0]
+
+    torch.nn.functional.scaled_dot_product_attention = attention
+
+
+def _mock_mps() -> None:
+    import torch
+
+    torch.backends.mps.is_available = torch.mps.is_available = lambda: True
+    torch.mps.synchronize = Stream().synchronize
+
+    run = threading.Thread.run
+
+    def run_in_background(thread: threading.Thread) -> None:
+        _library.mark_background_thread()
+        run(thread)
+
+    threading.Thread.run = run_in_background
+
+
+def _mock_cuda(index: int, *, has_bfloat16: bool) -> None:
+    import torch
+
+    return_values = {
+        "is_available": True,
+        "device_count": int(os.environ.get("LOCAL_WORLD_SIZE", "1")),
+        "current_device": index,
+        "get_device_name": "Mock GPU",
+        "is_bf16_supported": has_bfloat16,
+        "is_current_stream_capturing": False,
+        "mem_get_info": (MEMORY_BYTES, MEMORY_BYTES),
+        "memory_allocated": 0,
+        "max_memory_allocated": 10**6,
+        "current_stream": Stream(),
+        "stream": nullcontext(),
+        **dict.fromkeys(("_lazy_init", "empty_cache", "reset_peak_memory_stats", "set_device", "set_stream")),
+    }
+    for name, value in return_values.items():
+        setattr(torch.cuda, name, lambda *_, value=value, **__: value)
+    torch.cuda.Stream = torch.cuda.Event = Stream
+    torch.cuda.synchronize = Stream().synchronize
+    torch.cuda.device = type("device", (nullcontext,), {})
+
+    # There is no pinned memory.
+    for name in ("empty", "empty_like", "tensor", "zeros"):
+        make = getattr(torch, name)
+        setattr(torch, name, lambda *args, make=make, pin_memory=False, **kwargs: make(*args, **kwargs))
+    torch.Tensor.pin_memory = lambda self, *_: self
+
+
+def _mock_nccl() -> None:
+    """Make groups for NCCL with gloo. They have the description "nccl", and connections of their own."""
+    import torch.distributed as dist
+
+    init_process_group = dist.init_process_group
+    new_group = dist.new_group
+    get_backend = dist.get_backend
+
+    def mock_init_process_group(backend: str, device_id: object = None, **options: Any) -> None:
+        init_process_group("gloo", **options)
+        dist.group.WORLD._set_group_desc(backend)
+
+    def mock_new_group(backend: str | None = None, **options: Any) -> Any:
+        return new_group(backend="gloo", group_desc=backend or mock_get_backend(), **options)
+
+    def mock_get_backend(group: dist.ProcessGroup | None = None) -> str:
+        is_nccl = (group or dist.group.WORLD).group_desc == "nccl"
+        return "nccl" if is_nccl else get_backend(group)
+
+    dist.init_process_group = mock_init_process_group
+    dist.new_group = mock_new_group
+    dist.get_backend = mock_get_backend
+
+    # DDP would time its steps with CUDA events.
+    dist.Logger = type("Logger", (dist.Logger,), {"set_runtime_stats_and_log": lambda _: None})
