@@ -58,8 +58,8 @@ class Notes:
             (self.directory / note).unlink(missing_ok=True)
 
     def environment(self) -> dict[str, str]:
-        """Return the environment variables with which workers use these notes, and know that `decent join` runs."""
-        return {JOIN_VARIABLE: str(self.directory)}
+        """Return the environment in which workers use these notes, and know that `decent join` has started them."""
+        return {**os.environ, JOIN_VARIABLE: str(self.directory)}
 
 
 def is_started_by_join() -> bool:

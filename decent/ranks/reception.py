@@ -1,0 +1,196 @@
+"""The port at which the first machine of `decent join` describes its run. Asking there never disturbs the training.
+
+A visit is one line of JSON in each direction. It also tests the path between the two machines: whether an address is
+translated, whether the visitor accepts connections, whether large packets arrive, and whether the clocks agree.
+"""
+
+import errno
+import socket
+import socketserver
+import time
+from collections.abc import Callable, Generator
+from contextlib import contextmanager, suppress
+from typing import Any, Literal, NamedTuple
+
+from pydantic import BaseModel, Field, ValidationError
+
+from decent.errors import UnreachableError
+from decent.ranks.network import NAT_ADVICE
+from decent.ranks.waiting import start_daemon
+
+CONNECT_TIMEOUT_S: float = 5
+REPLY_TIMEOUT_S: float = 20
+MIN_LINE_BYTES = 4096  # Lines are padded to fill several packets, so that a path that drops large ones is noticed.
+MAX_LINE_BYTES = 2**20
+
+# torchrun takes a node for dead whose last heartbeat looks 15 s old, and waits 5 s for more nodes, by the wall clock.
+MAX_CLOCK_OFFSET_S = 3
+
+
+class Status(BaseModel, frozen=True):
+    """The first machine's account of its run."""
+
+    state: Literal["starting", "training", "finished"]
+    commit: str  # of the first machine's checkout, or ""
+    store_port: int
+    settings: dict[str, Any]  # the TOML table, without the keys that each machine sets for itself
+    run: dict[str, Any] | None  # membership.RunFacts, once there are any
+
+
+class _Request(BaseModel):
+    address: str  # the visitor's own idea of its address
+    port: int = Field(ge=1, le=65535)  # on which it listens during the visit
+
+
+class _Reply(BaseModel):
+    status: Status
+    time_s: float
+    visitor_address: str  # as the first machine sees it
+    can_reach_visitor: bool
+
+
+class Visit(NamedTuple):
+    status: Status
+    address: str  # of this machine, on its route to the first one
+
+
+class _Server(socketserver.ThreadingTCPServer):
+    allow_reuse_address = True
+    daemon_threads = True
+    request_queue_size = 128
+
+
+@contextmanager
+def receiving(address: str, port: int, describe: Callable[[], Status]) -> Generator[None]:
+    """Answer visits at this address and port during the block. Raises an OSError if the port cannot be opened."""
+
+    class Handler(socketserver.BaseRequestHandler):
+        def handle(self) -> None:
+            with suppress(OSError, ValidationError):  # It has gone away, or it is not `decent join`.
+                _answer(self.request, describe)
+
+    with _Server((address, port), Handler) as server:
+        start_daemon(server.serve_forever, name="reception")
+        try:
+            yield
+        finally:
+            server.shutdown()
+
+
+def _answer(connection: socket.socket, describe: Callable[[], Status]) -> None:
+    connection.settimeout(REPLY_TIMEOUT_S)
+    request = _Request.model_validate_json(_read_line(connection))
+
+    visitor_address, _ = connection.getpeername()
+    can_reach_visitor = False
+    if visitor_address == request.address:
+        with suppress(OSError):
+            socket.create_connection((visitor_address, request.port), CONNECT_TIMEOUT_S).close()
+            can_reach_visitor = True
+
+    reply = _Reply(
+        status=describe(), time_s=time.time(), visitor_address=visitor_address, can_reach_visitor=can_reach_visitor
+    )
+    _write_line(connection, reply)
+
+
+def visit(first_address: str, port: int) -> Visit:
+    """Return the status of the first machine's run, if this machine's network and clock allow it to join.
+
+    Raises an UnreachableError for a problem that may pass, and a ValueError for one that the user must fix.
+    """
+    with _connect(first_address, port) as connection:
+        address, _ = connection.getsockname()
+        with socket.create_server((address, 0)) as listener:
+            sent_s = time.time()
+            reply = _ask(connection, _Request(address=address, port=listener.getsockname()[1]))
+            received_s = time.time()
+
+    if reply.visitor_address != address:
+        raise ValueError(
+            f"this machine has the address {address}, but {first_address} sees it as {reply.visitor_address}; "
+            f"{NAT_ADVICE}"
+        )
+    if not reply.can_reach_visitor:
+        raise UnreachableError(
+            f"{first_address} cannot connect to this machine at {address}: let this machine's firewall accept TCP from "
+            "the run's machines, as with `sudo ufw allow in on wg0` for a WireGuard tunnel"
+        )
+    _require_same_time(first_address, reply.time_s, earliest_s=sent_s, latest_s=received_s)
+    return Visit(reply.status, address)
+
+
+def require_route(address: str, port: int) -> None:
+    """Raise an UnreachableError unless another machine of the run responds. Refusing the connection is a response."""
+    try:
+        with suppress(ConnectionRefusedError):
+            socket.create_connection((address, port), CONNECT_TIMEOUT_S).close()
+    except OSError as error:
+        raise UnreachableError(
+            f"this machine cannot reach the run's machine at {address} ({error.strerror or error}): every machine "
+            "must reach every other one (docs/internet.md#more-than-two-machines)"
+        ) from None
+
+
+def _connect(first_address: str, port: int) -> socket.socket:
+    try:
+        return socket.create_connection((first_address, port), CONNECT_TIMEOUT_S)
+    except OSError as error:
+        if error.errno == errno.ECONNREFUSED:
+            raise UnreachableError(
+                f"no run listens at {first_address}, port {port}: it has not started yet, or has ended"
+            ) from None
+        raise UnreachableError(
+            f"cannot reach {first_address}, port {port} ({error.strerror or error}): check the address, the firewall "
+            f"and that the VPN is up; {NAT_ADVICE}"
+        ) from None
+
+
+def _ask(connection: socket.socket, request: _Request) -> _Reply:
+    first_address, port = connection.getpeername()
+    connection.settimeout(REPLY_TIMEOUT_S)
+    try:
+        _write_line(connection, request)
+        line = _read_line(connection)
+    except TimeoutError:
+        raise UnreachableError(
+            f"{first_address} accepts a connection, but does not reply: the path may drop large packets, so lower the "
+            "MTU (docs/troubleshooting.md#mtu)"
+        ) from None
+    except OSError as error:
+        raise UnreachableError(
+            f"{first_address}, port {port}, closed the connection ({error.strerror or error}): "
+            "is it `decent join` that listens there?"
+        ) from None
+
+    try:
+        return _Reply.model_validate_json(line)
+    except ValidationError:
+        raise ValueError(
+            f"the program at {first_address}, port {port}, is not this version of `decent join`: "
+            "check the address and --port, and install the same version on both machines"
+        ) from None
+
+
+def _require_same_time(first_address: str, first_time_s: float, *, earliest_s: float, latest_s: float) -> None:
+    """Raise a ValueError unless the first machine's clock was read between these two readings of the local one."""
+    ahead_s = earliest_s - first_time_s
+    behind_s = first_time_s - latest_s
+    if max(ahead_s, behind_s) > MAX_CLOCK_OFFSET_S:
+        offset = f"{ahead_s:.0f} s ahead of" if ahead_s > 0 else f"{behind_s:.0f} s behind"
+        raise ValueError(
+            f"this machine's clock is {offset} that of {first_address}, and torchrun needs them to agree: "
+            "run `sudo timedatectl set-ntp true` on the machine that is wrong"
+        )
+
+
+def _write_line(connection: socket.socket, message: BaseModel) -> None:
+    connection.sendall(message.model_dump_json().encode().ljust(MIN_LINE_BYTES) + b"\n")
+
+
+def _read_line(connection: socket.socket) -> bytes:
+    with connection.makefile("rb") as stream:
+        line = stream.readline(MAX_LINE_BYTES)
+    if not line:
+        raise ConnectionError("no reply")
+    return line

@@ -1,0 +1,307 @@
+"""Train on machines that may join and leave, with one command on each.
+
+    python -m decent join 100.64.0.1 config/islands-gpt2-small.toml log.run_name=ours   # on the machine that stays up
+    python -m decent join 100.64.0.1                                                    # on every other one
+
+The address is that of the first machine, on a private network or a VPN: the ports have no authentication. See
+docs/internet.md. The other machines get the run's settings from the first. Each may set these keys for itself:
+log_dir, data_dir, in_memory, train.device, train.compile and train.micro_batch_size.
+
+A machine is checked before it joins, and joins again after an outage. Ctrl-C saves and leaves; on the first machine it
+pauses the run until the same command resumes it. Exit code: 0 when the run has finished, 1 if this machine's workers
+keep failing, 2 for invalid input, 128 + N after signal N.
+"""
+
+import argparse
+import errno
+import ipaddress
+import os
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Generator
+from contextlib import ExitStack, contextmanager, suppress
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[1]
+sys.path.insert(0, str(ROOT))
+
+# torch reads this when it is imported. Its C++ code would print a stack trace for every lost connection.
+os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")  # noqa: TID251
+
+import tomli_w
+import torch
+from loguru import logger
+
+from config import Config
+from data.folders import IS_INSTALLED
+from decent.errors import PeerError
+from decent.ranks import agent, reception
+from decent.ranks.liveness import LINK_S
+from decent.ranks.network import is_own_address
+from decent.ranks.notes import Note, Notes
+from decent.ranks.store import host_store
+from decent.run import admission
+from decent.run.directory import require_no_other_run
+from decent.run.log import LINE_FORMAT
+from decent.run.membership import RunFacts
+from decent.settings.config_file import Table
+from scripts import join_settings
+from scripts.command_line import make_parser, with_exit_code
+
+TRAIN_PY = ROOT / "train.py"
+DEFAULT_PORT = 29300
+RETRY_S: float = 2
+
+
+@with_exit_code
+def main(argv: list[str] | None = None) -> int:
+    args = parse_arguments(argv)
+    logger.remove()
+    logger.add(sys.stderr, format=LINE_FORMAT)
+    agent.configure_process()
+
+    try:
+        if args.config is not None and is_own_address(args.address):
+            lead(args)
+        else:
+            follow(args)
+    except agent.GaveUp as failure:
+        return failure.exit_code
+    except agent.SignalException as interruption:
+        return 128 + interruption.sigval
+    return 0
+
+
+def lead(args: argparse.Namespace) -> None:
+    """Host the run on this machine, and train until it has finished."""
+    settings = join_settings.settings_of_first(args.config, args.overrides)
+    shared = join_settings.shared_part(settings)
+    commit = find_commit()
+    has_finished = False
+
+    with new_notes() as notes, ExitStack() as stack:
+        store = host_store(args.address, 0, agent.STORE_TIMEOUT)
+
+        def describe() -> reception.Status:
+            state = "training" if notes.read(Note.IS_TRAINING) else "starting"
+            return reception.Status(
+                state="finished" if has_finished else state,
+                commit=commit,
+                store_port=store.port,
+                settings=shared,
+                run=notes.read(Note.RUN),
+            )
+
+        try:
+            stack.enter_context(reception.receiving(args.address, args.port, describe))
+        except OSError as error:
+            raise ValueError(explain_closed_port(args, error)) from None
+        announce_address(args)
+
+        n_workers = count_workers(args, join_settings.to_config(settings))
+        machine = agent.Machine(args.address, args.address, is_first=True, n_workers=n_workers, notes=notes)
+        while not has_finished:
+            has_finished = train(machine, settings, store.port)
+
+        time.sleep(2 * RETRY_S)  # Machines that are waiting to join ask again within this time.
+
+
+def follow(args: argparse.Namespace) -> None:
+    """Join the first machine's run, again after every outage, until it has finished."""
+    local = join_settings.local_settings(args.config, args.overrides)
+    admitted_to = None
+
+    while True:
+        status, address = wait_for_run(args)
+        if status.state == "finished":
+            logger.info("The run has finished")
+            return
+
+        run = read_run(status)
+        command = " ".join([format_command(args), *join_settings.format_overrides(local)])
+        join_settings.require_settings_of_run(status.settings, args.config, args.overrides, command)
+
+        settings = join_settings.settings_of_newcomer(status.settings, local)
+        cfg = join_settings.to_config(settings)
+        n_workers = count_workers(args, cfg)
+        admission.require_room(cfg, run, n_workers=n_workers, command=command)
+        require_no_other_run(Path(cfg.log_dir) / run.name, run.run_id)
+
+        # A rehearsal takes a while, so ask again afterward. It need not be repeated after a mere outage.
+        identity = (status.settings, run.program, run.corpus)
+        if identity != admitted_to:
+            logger.info(f"Checking whether this machine can join the run {run.name}")
+            check_by_rehearsal(args, status, settings, n_workers)
+            admitted_to = identity
+            continue
+
+        logger.info(f"Joining the run {run.name} from {address} with {n_workers} worker{'s' * (n_workers > 1)}")
+        with new_notes() as notes:
+            machine = agent.Machine(address, args.address, is_first=False, n_workers=n_workers, notes=notes)
+            has_finished = train(machine, settings, status.store_port)
+        if has_finished:
+            return
+
+
+def train(machine: agent.Machine, settings: Table, store_port: int) -> bool:
+    """Run this machine's workers. Return True when the run has finished, or False if the connection was lost."""
+    assert machine.notes.directory is not None
+    settings_path = machine.notes.directory / "settings.toml"
+    settings_path.write_text(tomli_w.dumps(settings), encoding="utf-8")
+    silence_limit_s = join_settings.to_config(settings).train.silence_limit_s or LINK_S
+
+    arguments = [str(TRAIN_PY), str(settings_path)]
+    try:
+        agent.run_agent(machine, arguments, store_port=store_port, silence_limit_s=silence_limit_s)
+    except PeerError:
+        logger.warning(f"Lost the connection to {'a machine' if machine.is_first else machine.first_address}")
+        time.sleep(RETRY_S)
+        return False
+    return True
+
+
+def wait_for_run(args: argparse.Namespace) -> reception.Visit:
+    """Ask the first machine until its run is training or has finished, and say what is in the way meanwhile."""
+    last_obstacle = ""
+    while True:
+        try:
+            visit = reception.visit(args.address, args.port)
+            if visit.status.state == "training":
+                for address in set(read_run(visit.status).addresses) - {args.address, visit.address}:
+                    reception.require_route(address, args.port)
+            if visit.status.state != "starting":
+                return visit
+            obstacle = "the run is starting"
+        except PeerError as error:
+            obstacle = str(error)
+
+        if obstacle != last_obstacle:
+            logger.info(f"Waiting, until Ctrl-C: {obstacle}")
+        last_obstacle = obstacle
+        time.sleep(RETRY_S)
+
+
+def read_run(status: reception.Status) -> RunFacts:
+    """Return the facts about a run. Raises a ValueError if this version cannot read them or the run's settings."""
+    try:
+        join_settings.to_config(status.settings)
+        return RunFacts.model_validate(status.run)
+    except ValueError:
+        raise ValueError(admission.explain_other_version(status.commit)) from None
+
+
+def check_by_rehearsal(args: argparse.Namespace, status: reception.Status, settings: Table, n_workers: int) -> None:
+    """Raise a ValueError unless train.py starts on this machine, with the run's software and dataset."""
+    run = read_run(status)
+    cfg = join_settings.to_config(settings)
+    if count_gpus(cfg) and n_workers > count_gpus(cfg):
+        raise ValueError(f"--workers {n_workers} exceeds this machine's {count_gpus(cfg)} GPUs: leave it out")
+
+    rehearsal = tomli_w.dumps(join_settings.settings_of_rehearsal(settings, run, n_workers))
+    try:
+        local = admission.rehearse(TRAIN_PY, rehearsal, Path(cfg.log_dir))
+    except ValueError as error:
+        # The usual advice is to prepare a dataset, but only this machine's copy of the run's one will do.
+        lacks_dataset = not any(Path(cfg.data_dir).glob("*.bin"))
+        if lacks_dataset:
+            copying = admission.explain_copying(run, args.address, cfg.data_dir)
+            raise ValueError(f"{error}; to use the run's dataset, {copying}") from None
+        raise
+
+    admission.require_same_program(local, run, status.commit)
+    admission.require_same_corpus(local, run, args.address)
+
+
+def parse_arguments(argv: list[str] | None) -> argparse.Namespace:
+    parser = make_parser(__doc__)
+    parser.add_argument("address", help="IPv4 address or host name of the first machine")
+    parser.add_argument("config", nargs="?", help="TOML configuration file; needed on the first machine only")
+    parser.add_argument("overrides", nargs="*", help="KEY=VALUE pairs that override the file, e.g. data_dir=~/corpus")
+    parser.add_argument("--port", type=int, default=DEFAULT_PORT, help="port of the run (default: %(default)s)")
+    parser.add_argument("--workers", type=int, help="workers on this machine (default: one per GPU, or 1)")
+    args, unknown_args = parser.parse_known_intermixed_args(argv)  # load_config rejects these with a better message
+
+    if args.config is not None and "=" in args.config and not Path(args.config).exists():
+        args.overrides.insert(0, args.config)
+        args.config = None
+    args.overrides += unknown_args
+
+    if not 1 <= args.port <= 65535:
+        raise ValueError(f"--port {args.port} must be between 1 and 65535")
+    if args.workers is not None and args.workers < 1:
+        raise ValueError(f"--workers {args.workers} must be at least 1")
+    args.address = resolve_address(args.address)
+    return args
+
+
+def resolve_address(host: str) -> str:
+    """Return the IPv4 address of the first machine."""
+    example = "as in `decent join 100.64.0.1`"
+    if host.endswith(".toml") or "=" in host:
+        raise ValueError(f"{host} is not an address: the first machine's address comes first, {example}")
+    if ":" in host:
+        raise ValueError(f"{host} is not an IPv4 address or a host name: give one, {example}, and a port with --port")
+
+    try:
+        # The resolver would read a mistyped address such as 100.64.1 as another one.
+        is_numeric = host.replace(".", "").isdigit()
+        address = ipaddress.IPv4Address(host if is_numeric else socket.gethostbyname(host))
+    except (OSError, ValueError):
+        raise ValueError(f"{host} is neither an IPv4 address nor a known host name: give one, {example}") from None
+
+    if address.is_unspecified or address.is_multicast or address.is_reserved:
+        raise ValueError(f"{host} is not the address of one machine: give one that `ip address` lists, {example}")
+    return str(address)
+
+
+def count_workers(args: argparse.Namespace, cfg: Config) -> int:
+    return args.workers or count_gpus(cfg) or 1
+
+
+def count_gpus(cfg: Config) -> int:
+    return torch.cuda.device_count() if cfg.train.device in ("auto", "cuda") else 0
+
+
+def announce_address(args: argparse.Namespace) -> None:
+    address = ipaddress.IPv4Address(args.address)
+    logger.info(f"Other machines can join with: {format_command(args)}")
+    if address.is_loopback:
+        logger.warning(f"Only this machine can reach {address}: for others, give an address that `ip address` lists")
+    elif address.is_global:
+        logger.warning(f"{address} is a public address, and the run has no authentication: see docs/security.md")
+
+
+def explain_closed_port(args: argparse.Namespace, error: OSError) -> str:
+    problem = f"cannot listen at {args.address}, port {args.port} ({error.strerror})"
+    if error.errno == errno.EADDRINUSE:
+        return f"{problem}: if this run is already going, let it; for another run, pass --port {args.port % 65535 + 1}"
+    return f"{problem}: pass another one, such as --port {DEFAULT_PORT}"
+
+
+def format_command(args: argparse.Namespace) -> str:
+    """Return the shortest command that joins the run."""
+    program = "decent join" if IS_INSTALLED else "python -m decent join"
+    port = "" if args.port == DEFAULT_PORT else f" --port {args.port}"
+    return f"{program} {args.address}{port}"
+
+
+def find_commit() -> str:
+    """Return the commit of this checkout, or "" if it is not one."""
+    if (ROOT / ".git").exists():
+        with suppress(OSError, subprocess.CalledProcessError):
+            command = ["git", "rev-parse", "--short=12", "HEAD"]
+            return subprocess.check_output(command, cwd=ROOT, text=True, stderr=subprocess.DEVNULL).strip()
+    return ""
+
+
+@contextmanager
+def new_notes() -> Generator[Notes]:
+    with tempfile.TemporaryDirectory(prefix="decent-join-") as directory:
+        yield Notes(Path(directory))
+
+
+if __name__ == "__main__":
+    sys.exit(main())
