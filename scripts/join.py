@@ -78,6 +78,7 @@ def main(argv: list[str] | None = None) -> int:
 def lead(args: argparse.Namespace) -> None:
     """Host the run on this machine, and train until it has finished."""
     settings = join_settings.settings_of_first(args.config, args.overrides)
+    n_workers = count_workers(args, join_settings.to_config(settings))
     shared = join_settings.shared_part(settings)
     commit = find_commit()
     has_finished = False
@@ -101,7 +102,6 @@ def lead(args: argparse.Namespace) -> None:
             raise ValueError(explain_closed_port(args, error)) from None
         announce_address(args)
 
-        n_workers = count_workers(args, join_settings.to_config(settings))
         machine = agent.Machine(args.address, args.address, is_first=True, n_workers=n_workers, notes=notes)
         while not has_finished:
             has_finished = train(machine, settings, store.port)
@@ -197,9 +197,6 @@ def check_by_rehearsal(args: argparse.Namespace, status: reception.Status, setti
     """Raise a ValueError unless train.py starts on this machine, with the run's software and dataset."""
     run = read_run(status)
     cfg = join_settings.to_config(settings)
-    if count_gpus(cfg) and n_workers > count_gpus(cfg):
-        raise ValueError(f"--workers {n_workers} exceeds this machine's {count_gpus(cfg)} GPUs: leave it out")
-
     rehearsal = tomli_w.dumps(join_settings.settings_of_rehearsal(settings, run, n_workers))
     try:
         local = admission.rehearse(TRAIN_PY, rehearsal, Path(cfg.log_dir))
@@ -258,11 +255,14 @@ def resolve_address(host: str) -> str:
 
 
 def count_workers(args: argparse.Namespace, cfg: Config) -> int:
-    return args.workers or count_gpus(cfg) or 1
+    """Return the number of workers to start on this machine. Raises a ValueError if its devices do not allow that."""
+    if cfg.train.device == "mps":
+        raise ValueError('train.device = "mps" is for a single worker, which nobody can join: pass train.device=cpu')
 
-
-def count_gpus(cfg: Config) -> int:
-    return torch.cuda.device_count() if cfg.train.device in ("auto", "cuda") else 0
+    n_gpus = 0 if cfg.train.device == "cpu" else torch.cuda.device_count()
+    if args.workers and 0 < n_gpus < args.workers:
+        raise ValueError(f"--workers {args.workers} exceeds the number of GPUs: pass at most --workers {n_gpus}")
+    return args.workers or n_gpus or 1
 
 
 def announce_address(args: argparse.Namespace) -> None:

@@ -26,6 +26,7 @@ pytestmark = [pytest.mark.fault, needs_lab]
 N_FAULTS = int(os.environ.get("N_FAULTS", "9"))
 MODEL = "model.n_embd=32 model.vocab_size=8192 train.global_batch_size=12"  # 0.3M parameters
 ENDLESS = "train.n_steps=100000 train.timeout_s=600 log.interval=1 log.run_name=run"
+SHORT_LIMIT = f"train.silence_limit_s={LINK_S}"  # as in an elastic run
 
 
 class Method(NamedTuple):
@@ -76,7 +77,7 @@ def check_fault(launcher, place, method, *, mbit, victim, is_silent, delay_s, ov
     n_workers = method.n_nodes * method.workers_per_node
     victim_node = victim // method.workers_per_node
     log_dirs = [place / f"node{node}" for node in range(method.n_nodes)]
-    keys = f"{MODEL} {ENDLESS} {method.overrides} {overrides}".split()
+    keys = f"{MODEL} {ENDLESS} {SHORT_LIMIT} {method.overrides} {overrides}".split()
 
     with build_lab([f"{mbit}mbit"] * method.n_nodes) as lab, ThreadPoolExecutor(1) as thread:
         first = enter_nodes(lab, place, method.workers_per_node)
@@ -138,6 +139,39 @@ def test_random_fault_is_survived_in_time(launcher, tmp_path, seed):
     saved_after_s = check_fault(launcher, tmp_path, method, **fault)
     print(f"\n{name} {fault}: saved after {saved_after_s:.1f} s")
     assert saved_after_s < (LINK_S + 15 if fault["is_silent"] else 5)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize(
+    ("overrides", "outage_s", "survives"),
+    [
+        ("", 60, True),
+        (SHORT_LIMIT, LINK_S, True),
+        (SHORT_LIMIT, LINK_S + 4, False),
+        ("train.silence_limit_s=3", 7, False),
+    ],
+)
+def test_outage_is_survived_up_to_the_limit(launcher, tmp_path, overrides, outage_s, survives):
+    log_dirs = [tmp_path / "node0", tmp_path / "node1"]
+    keys = f"{MODEL} {ENDLESS} {overrides}".split()
+
+    with build_lab(["10mbit"] * 2, latency_ms=60) as lab, ThreadPoolExecutor(1) as thread:
+        options = {"n": 2, "nodes": 2, "log_dirs": log_dirs, "first": enter_nodes(lab, tmp_path, 1), "timeout_s": 300}
+        running = thread.submit(launcher.run, *keys, **options)
+        wait_until(lambda: steps_logged(log_dirs[0]) or running.done())
+
+        with lab.outage("node1"):
+            time.sleep(outage_s)
+            last_step = steps_logged(log_dirs[0])[-1]
+        wait_until(lambda: steps_logged(log_dirs[0])[-1] > last_step + 1 or running.done(), timeout_s=2 * outage_s + 30)
+
+        if not running.done():
+            os.kill(int((tmp_path / "pid0").read_text()), signal.SIGTERM)
+        run = running.result()
+
+    assert run.codes == [128 + signal.SIGTERM if survives else 1] * 2, run.errors
+    assert survives or "lost rank 1 (node silent for" in run.errors[0]
 
 
 OWN_LOOP = """

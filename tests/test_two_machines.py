@@ -29,7 +29,7 @@ def commands(heading):
 @needs_lab
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("heading", ["Multi-node training", "Elastic training"])
+@pytest.mark.parametrize("heading", ["Two machines without SLURM", "Two desktops that come and go"])
 def test_two_machines_train_by_address(launcher, tmp_path, heading):
     env = launcher.environment(
         tmp_path, {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int("until" in commands(heading)[0]))}

@@ -41,14 +41,18 @@ def fail_after_silence(fd: int, limit_s: float) -> None:
     The limit is exact only for an idle connection. TCP resends data after pauses that double, so a connection with data
     in flight is sure to survive only half of it.
     """
-    if not hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux only
+    timeout_s = limit_s + 2.5 * PROBE_INTERVAL_S
+    if hasattr(socket, "TCP_USER_TIMEOUT"):  # Linux
+        options = {"TCP_KEEPIDLE": PROBE_INTERVAL_S, "TCP_USER_TIMEOUT": min(math.ceil(1000 * timeout_s), 2**31 - 1)}
+    else:  # macOS can only count unanswered probes.
+        options = {"TCP_KEEPALIVE": PROBE_INTERVAL_S, "TCP_KEEPCNT": math.floor(timeout_s / PROBE_INTERVAL_S)}
+    options["TCP_KEEPINTVL"] = PROBE_INTERVAL_S
+    if not all(hasattr(socket, name) for name in options):
         return
 
-    timeout_ms = min(math.ceil(1000 * (limit_s + 2.5 * PROBE_INTERVAL_S)), 2**31 - 1)
     with suppress(OSError), socket.socket(fileno=os.dup(fd)) as connection:  # Not every socket is a TCP socket.
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, timeout_ms)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, PROBE_INTERVAL_S)
-        connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_INTERVAL_S)
+        for name, value in options.items():
+            connection.setsockopt(socket.IPPROTO_TCP, getattr(socket, name), value)
         connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
 
 
