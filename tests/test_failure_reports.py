@@ -32,6 +32,61 @@ def test_rank_in_a_direct_collective_is_not_blamed_for_another_ranks_bug(launche
         assert errors.endswith("PeerError: rank 2 failed: a bug\n")
 
 
+WRONG_ARGUMENT = """
+import time, torch, torch.distributed as dist
+from decent import World
+from decent.ranks.liveness import Liveness, blame
+
+Liveness.TIMEOUT_S = 0.5
+world = World.from_env()
+with world.connected(timeout_s=60):
+    if world.rank == 0:
+        with {block}:
+            dist.all_gather([torch.zeros(2), torch.zeros(2)], torch.zeros(3))
+    time.sleep(2)
+"""
+
+
+@pytest.mark.parametrize("block", ["torch.no_grad()", "blame(1, lambda: [1])"])
+def test_wrong_argument_of_a_collective_is_not_blamed_on_a_busy_rank(launcher, tmp_path, block):
+    (tmp_path / "own.py").write_text(WRONG_ARGUMENT.format(block=block))
+    run = launcher.run(n=2, train_py=tmp_path / "own.py")
+    assert run.errors[0].splitlines()[-1].startswith("RuntimeError: ")
+    assert "PeerError" not in run.errors[0]
+
+
+EARLY_END = """
+import os, time, torch
+from decent import DecentDP, DiLoCo, World
+from decent.ranks import groups
+
+# Rank 1's connections stay open, so that only its report can tell: NCCL never notices that a peer has left.
+groups.close_groups = groups.abandon_groups
+world = World.from_env()
+try:
+    with world.connected(timeout_s=600):
+        module = torch.nn.Linear(8, 8)
+        model = {wrapper}
+        for step in range(4 if world.rank == 1 else 9):
+            model.mix()
+            model.module.weight.data += world.rank
+            model.exchange()
+        model.wait()
+    while not os.path.exists("rank 0 has noticed"):
+        time.sleep(0.01)
+finally:
+    open("rank 0 has noticed", "w").close()
+"""
+
+
+@pytest.mark.parametrize("wrapper", ["DecentDP(module)", "DiLoCo(module, 2)"])
+def test_rank_that_leaves_its_loop_early_is_named_at_once(launcher, tmp_path, wrapper):
+    (tmp_path / "own.py").write_text(EARLY_END.format(wrapper=wrapper))
+    run = launcher.run(n=2, train_py=tmp_path / "own.py", timeout_s=15)
+    assert run.codes == [1, 0], run.errors
+    assert "rank 1 finished while this rank still needed a reply" in run.errors[0]
+
+
 def test_error_on_all_ranks_keeps_a_traceback(launcher):
     run = launcher.run(n=2, first=at_call(3, "DecentDP.mix", "raise RuntimeError('a bug')"), code=1)
     assert "RuntimeError: a bug" in "".join(run.errors)
