@@ -59,8 +59,7 @@ RETRY_S: float = 2
 @with_exit_code
 def main(argv: list[str] | None = None) -> int:
     args = parse_arguments(argv)
-    logger.remove()
-    logger.add(sys.stderr, format=LINE_FORMAT)
+    log_to_stderr()
     agent.configure_process()
 
     try:
@@ -263,6 +262,11 @@ def count_workers(args: argparse.Namespace, cfg: Config) -> int:
     if args.workers and 0 < n_gpus < args.workers:
         raise ValueError(f"--workers {args.workers} exceeds the number of GPUs: pass at most --workers {n_gpus}")
     return args.workers or n_gpus or 1
+
+
+def log_to_stderr() -> None:
+    logger.remove()
+    logger.add(sys.stderr, format=LINE_FORMAT, colorize=False)
 
 
 def announce_address(args: argparse.Namespace) -> None:
