@@ -8,9 +8,14 @@ if TYPE_CHECKING:
 
 
 def lr_at(step: int, schedule: "LRSchedule", n_steps: int) -> float:
-    """Return the learning rate of a 0-based step: linear warmup, then cosine decay (Loshchilov & Hutter 2017).
+    """Return the learning rate of a 0-based step. A linear warmup is followed by one of these:
 
-    It is exactly schedule.lr at step warmup_steps - 1, and exactly schedule.eta_min at step n_steps - 1.
+        cosine     cosine decay (Loshchilov & Hutter 2017)
+        constant   no decay
+        wsd        a stable phase at the peak rate, and a linear decay in the last decay_steps
+
+    The rate is exactly schedule.lr at step warmup_steps - 1, and a decay ends exactly at schedule.eta_min. Until its
+    decay, "wsd" equals "constant", so a cool-down can branch off either at any step.
     """
     warmup_steps = schedule.warmup_steps
     if warmup_steps >= n_steps:
@@ -20,6 +25,16 @@ def lr_at(step: int, schedule: "LRSchedule", n_steps: int) -> float:
 
     if step < warmup_steps:
         return schedule.lr * ((step + 1) / warmup_steps)
+
+    if schedule.name == "constant":
+        return schedule.lr
+
+    if schedule.name == "wsd":
+        decay_steps = schedule.decay_steps or min(math.ceil(n_steps / 5), n_steps - warmup_steps)
+        steps_left = n_steps - 1 - step
+        if steps_left >= decay_steps:
+            return schedule.lr
+        return schedule.eta_min + (schedule.lr - schedule.eta_min) * (steps_left / decay_steps)
 
     progress = (step + 1 - warmup_steps) / (n_steps - warmup_steps)  # in (0, 1]
     return schedule.eta_min + (schedule.lr - schedule.eta_min) * 0.5 * (1 + math.cos(math.pi * progress))

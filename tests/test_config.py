@@ -49,6 +49,9 @@ def error(tmp_path, text="", *overrides):
         ("[model]\nn_embd = 10\nn_heads = 3", ["model.n_embd = 10", "divisible by model.n_heads = 3"]),
         ("[train]\nn_steps = 2000", ["train.lr_schedule.warmup_steps = 2000", "below train.n_steps = 2000"]),
         ("[train.lr_schedule]\nlr = 1e-5", ["train.lr_schedule.eta_min = 6e-05", "lr = 1e-05"]),
+        ("[train.lr_schedule]\ndecay_steps = 5", ['decay_steps = 5 applies to the schedule "wsd", not "cosine"']),
+        ("[train.lr_schedule]\nname = 'wsd'\ndecay_steps = 599_000", ["exceed train.n_steps", "decay_steps=598000"]),
+        ("[train]\nepochs = 3", ["unknown key train.epochs", '"train.max_tokens"']),
         ("[train]\ngossip_every = 600_001", ["train.gossip_every = 600001", "at most train.gossip_every=600000"]),
         ("[train]\ngossip_every = 2\nbackend = 'pytorchddp'", ["gossip_every = 2 applies to", '"decentdp"']),
         ("[train]\ncomm_dtype = 'int8'\nbackend = 'pytorchddp'", ['comm_dtype = "int8" is not', "dtype=bfloat16"]),
@@ -271,6 +274,28 @@ def test_the_last_override_wins(tmp_path):
     assert (cfg.train.seed, cfg.train.n_steps, cfg.log.eval_steps) == (3, 7000, 9)
 
 
+@pytest.mark.parametrize(
+    ("text", "overrides", "n_steps"),
+    [
+        ("max_tokens = 1e10", "", 20_345),
+        ("max_tokens = 1e10\nn_steps = 7000", "", 20_345),
+        ("max_tokens = 1e10", "train.global_batch_size=960", 10_172),
+        ("max_tokens = 1e10", "train.n_steps=7000", 7000),
+        ("", "train.n_steps=7000 train.max_tokens=1e10", 20_345),
+        ("", "train.max_tokens=1e10 train.n_steps=7000", 7000),
+    ],
+)
+def test_length_is_the_last_one_given_in_steps_or_tokens(tmp_path, text, overrides, n_steps):
+    cfg = load(tmp_path, f"[train]\n{text}", *overrides.split())
+    assert cfg.train.n_steps == n_steps
+    assert load(tmp_path, cfg.to_toml()) == cfg
+
+
+def test_only_the_quickstart_and_fine_tuning_read_in_epochs():
+    in_epochs = [path.stem for path in SHIPPED if load_config(path).train.sampling == "epochs"]
+    assert (in_epochs, Config().train.sampling) == (["finetune", "quickstart"], "random")
+
+
 def test_overrides_are_checked_together_with_the_file(tmp_path):
     assert "warmup_steps = 2000" in error(tmp_path, "[train]\nn_steps = 3000", "train.n_steps=1000")
     assert load(tmp_path, "[train]\nn_steps = 1000", "train.n_steps=3000").train.n_steps == 3000
@@ -354,6 +379,7 @@ config.Section.__getattribute__ = traced
 
 def test_some_run_reads_every_key(launcher):
     runs = [["train.optim.name=muon", "log.wandb_log=true"], ["train.backend=diloco", "train.outer_every=2"]]
+    runs[0].append("train.lr_schedule.name=wsd")
     output = "".join(
         launcher.run(*overrides, first=TRACE_READS, env={"WANDB_MODE": "offline"}, code=0).errors[0]
         for overrides in runs
@@ -363,7 +389,6 @@ def test_some_run_reads_every_key(launcher):
     optimizers = [find_optimizer(OptimConfig(name=name)) for name in OPTIMIZERS]
     read = {f"train.optim.{name}" for optimizer in optimizers for name in signature(optimizer).parameters}
     read.add("dataset")  # It sets the default of data_dir.
-    read.add("train.lr_schedule.name")  # It has only one valid value.
 
     cfg = Config()
     for key in cfg.by_key():
