@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from concurrent import futures
 from itertools import count
 from pathlib import Path
-from typing import Any, TypedDict
+from typing import Any, NotRequired, TypedDict
 
 import torch
 from loguru import logger
@@ -18,6 +18,7 @@ from decent.run import Config
 from decent.run.checkpoint_files import copy_for_writer
 from decent.run.files import WRITER, log_write_errors, new_file
 from decent.run.interfaces import LanguageModel
+from decent.run.records import DataPosition
 
 FILE_NAME = "best_model.pth"
 
@@ -29,6 +30,7 @@ class BestModelFile(TypedDict):
     model_config: dict[str, Any]
     context_length: int
     tokenizer: dict[str, bytes]  # a custom tokenizer's files by name, because people copy this file alone
+    data_position: NotRequired[DataPosition]
 
 
 class BestModel:
@@ -59,7 +61,7 @@ class BestModel:
         except Exception as error:  # A damaged file can fail in any way, and a run must resume without it.
             logger.warning(f"{self._path} cannot be read, and will be replaced: {first_line(error)}")
 
-    def offer(self, step: int, val_loss: float) -> None:
+    def offer(self, step: int, val_loss: float, position: DataPosition | None = None) -> None:
         """Save the current model in the background, if its loss is the lowest so far."""
         if self._pending_write is not None:
             # Give up well before the other ranks would take this one for hanging.
@@ -81,6 +83,8 @@ class BestModel:
             "context_length": self._cfg.train.context_length,
             "tokenizer": {file.name: file.read_bytes() for file in self._path.parent.glob("tokenizer*.json")},
         }
+        if position:
+            best["data_position"] = position
         self._pending_write = WRITER.submit(self._write_file, copy_for_writer(best, self._world))
 
     def wait(self) -> None:

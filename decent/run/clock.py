@@ -8,12 +8,17 @@ from decent.backend import Traffic
 
 
 class Reading(NamedTuple):
-    """The running totals of one rank at the end of a step."""
+    """The running totals of one rank at the end of a step, or the difference between two such readings."""
 
     step: int
     train_time_s: float
     sent_bytes: float
     network_wait_s: float
+    data_wait_s: float = 0.0
+    tokens: int = 0
+
+    def minus(self, other: "Reading") -> "Reading":
+        return Reading._make(mine - theirs for mine, theirs in zip(self, other, strict=True))
 
 
 class Rates(NamedTuple):
@@ -45,6 +50,7 @@ class TrainingClock:
 
     def __init__(self) -> None:
         self.train_time_s = 0.0
+        self.data_wait_s = 0.0  # of this process
         self.traffic = Traffic(sent_bytes=math.nan, wait_s=math.nan)  # unknown, unless the backend counts it
         self._last_tick_s = 0.0
 
@@ -60,5 +66,5 @@ class TrainingClock:
         self.train_time_s += elapsed_s
         return elapsed_s
 
-    def read(self, step: int) -> Reading:
-        return Reading(step, self.train_time_s, self.traffic.sent_bytes, self.traffic.wait_s)
+    def read(self, step: int, tokens: int = 0) -> Reading:
+        return Reading(step, self.train_time_s, self.traffic.sent_bytes, self.traffic.wait_s, self.data_wait_s, tokens)

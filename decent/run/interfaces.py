@@ -4,12 +4,16 @@ from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager
 from functools import cached_property
 from pathlib import Path
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, runtime_checkable
 
 import torch
 from torch import Tensor, nn
 
+from decent.run.checkpoint_files import Saved
+from decent.run.records import About, WorkerState
+
 Autocast = AbstractContextManager[object]
+Split = Literal["train", "val"]
 
 
 class LanguageModel(Protocol):
@@ -34,9 +38,25 @@ class Dataset(Protocol):
     @cached_property
     def identity(self) -> dict[str, str]: ...
 
+    @property
+    def sampling(self) -> str: ...
+
+    @property
+    def sequences_per_epoch(self) -> int | None: ...
+
     def batches(
-        self, split: Literal["train", "val"], steps: range, rows: slice, size: int, *, device: torch.device
+        self,
+        split: Split,
+        steps: range,
+        rows: slice,
+        size: int,
+        *,
+        device: torch.device,
+        position: int | None = None,
+        stage: int = 0,
     ) -> Iterator[tuple[Tensor, Tensor]]: ...
+
+    def count_evaluation_sequences(self, split: Split, n: int | None) -> int: ...
 
     def take_tokens(self, model: str, places: list[Path]) -> None: ...
 
@@ -49,3 +69,14 @@ class Stateful(Protocol):
     def state_dict(self) -> dict[str, Any]: ...
 
     def load_state_dict(self, state_dict: dict[str, Any], /) -> object: ...
+
+
+@runtime_checkable
+class RunHistory(Protocol):
+    """log.RunLog: the stateful part that also contributes to a checkpoint's index, which is read without the states."""
+
+    def describe_checkpoint(self, step: int) -> About: ...
+
+    def resume_from(self, saved: Saved, state: WorkerState) -> None: ...
+
+    def begin_stage_after(self, saved: Saved) -> None: ...

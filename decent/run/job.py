@@ -13,13 +13,14 @@ from decent.errors import NonFiniteLoss
 from decent.ranks.liveness import Liveness, is_communication_error
 from decent.ranks.stop import StopRequest
 from decent.ranks.world import World
-from decent.run import Config, summary
+from decent.run import Config, membership, summary
 from decent.run.batch_plan import BatchPlan
+from decent.run.cursor import find_position, stage_of_weights
 from decent.run.directory import RunDir
 from decent.run.interfaces import Dataset, LanguageModel
 from decent.run.log import RunLog, log_to_file
 from decent.run.model_files import load_first_weights_
-from decent.run.restart import find_start
+from decent.run.restart import fill_with_placeholders_, find_start
 from decent.run.waits import announce
 from decent.run.wandb_run import require_login, start_wandb
 
@@ -34,6 +35,7 @@ class Run:
     stop: StopRequest
     liveness: Liveness
     batch_plan: BatchPlan = field(default_factory=BatchPlan)  # shares.plan_batches fills it in.
+    remarks: tuple[str, ...] = ()  # lines about the configuration, for the top of the log
 
     def open(self, gpt: LanguageModel, dataset: Dataset) -> RunLog:
         """Create or reopen the run directory, and return the run's log. This also loads cfg.init_from into gpt.
@@ -48,8 +50,12 @@ class Run:
         directory = RunDir(world, cfg)
         changes = world.first(directory.changes())  # Only a disk that holds the run knows them.
         resumes = bool(find_start(world, directory.path / "checkpoint", cfg))
-        world.require_equal(dataset.identity)
-        if cfg.init_from and not resumes:
+        corpus = membership.agree_on_dataset(world, dataset)
+        if resumes and world.has_other_nodes:
+            fill_with_placeholders_(gpt)
+
+        is_second_stage = bool(cfg.init_from) and not resumes
+        if is_second_stage:
             self._load_initial_weights_(gpt, dataset)
             changes.append(f"initial weights from {cfg.init_from}")
         if reports_to_wandb and not resumes:
@@ -59,6 +65,7 @@ class Run:
 
         # Write the first files.
         directory.take()
+        membership.record_run(world, cfg, name=directory.path.name, run_id=directory.run_id, corpus=corpus)
         if world.is_writer:
             log_to_file(directory.path / "train.log")
             dataset.write_vocabulary(directory.path, resumes=resumes)
@@ -66,15 +73,26 @@ class Run:
             start_wandb(cfg, directory.path, directory.run_id)
 
         logger.info("; ".join([f"Run directory: {directory.path} ({date.today()})", *changes]))
+        for remark in self.remarks:
+            logger.info(remark)
         summary.log_launcher_advice(world)
         summary.log_method_and_model(world, cfg, self.workers_per_node, gpt)
         logger.info(dataset.description)
-        return RunLog(world, cfg, directory.path, gpt, dataset.identity)
+
+        log = RunLog(world, cfg, directory.path, gpt, dataset.identity, dataset)
+        if is_second_stage:
+            # Rank 0 decides, because the others may lack the model.
+            position, new_stage = world.all_gather((find_position(Path(cfg.init_from)), stage_of_weights(gpt)))[0]
+            log.cursor.begin_stage(cfg.init_from, position, new_stage)
+        return log
 
     @contextmanager
     def training(self, log: RunLog, first_step: int) -> Generator[None]:
         """Run the log during the remaining steps, and tell the other ranks at once if this one fails. A collective."""
+        membership.record_training(self.world)
         summary.log_batches(self.world, self.cfg, self.batch_plan)
+        summary.log_length(self.cfg, log.cursor, first_step)
+        summary.log_evaluation_setup(self.cfg, log.eval_setup)
         try:
             with log.running(first_step), self.liveness.report_own_error():
                 yield

@@ -2,7 +2,7 @@
 
 import json
 import math
-from collections import Counter
+from collections.abc import Callable
 from pathlib import Path
 from typing import Literal, get_args
 
@@ -10,46 +10,92 @@ import torch
 from loguru import logger
 from torch import Tensor
 
+from decent.errors import SetupError
 from decent.ranks.world import World
 from decent.run.files import LINES, append_line, log_write_errors, new_file
 
 Metrics = dict[str, float]  # one line of metrics.jsonl
 Window = Literal["line", "evaluation"]  # Progress lines and evaluations each report the means since their last one.
+Totals = dict[str, tuple[float, int]]  # the sum and the number of the finite values, by name
+
+OWN_METRICS = {  # The log computes these itself, so a metric of the user's needs another name.
+    *("step", "tokens", "epochs", "loss", "val_loss", "train_loss", "val_sequences", "lr", "consensus_distance", "mfu"),
+    *("train_time_s", "ms_per_step", "data_wait_ms", "total_train_time_s", "tokens_per_s"),
+    *("sent_bytes_per_step", "network_wait_fraction", "gossip_every"),
+}
 
 
 class RunningMeans:
-    """Averages scalars that may live on a GPU. Only take() synchronizes with it."""
+    """Averages scalars that may live on a GPU. Only read() and take() synchronize with it.
 
-    def __init__(self) -> None:
+    The values are summed one by one on the host, so a mean does not depend on when they were read.
+
+    Args:
+        on_loss: is called with each value of "loss", in order, when that value is read.
+    """
+
+    def __init__(self, on_loss: Callable[[float], None] = lambda loss: None) -> None:
+        self._on_loss = on_loss
         self._unread: dict[tuple[str, torch.device], list[Tensor]] = {}
-        self._sums: dict[Window, dict[str, float]] = {window: {} for window in get_args(Window)}
-        self._counts: dict[Window, Counter[str]] = {window: Counter() for window in get_args(Window)}
+        self._totals: dict[Window, Totals] = {window: {} for window in get_args(Window)}
+
+    def state_dict(self) -> Totals:
+        """Return what has been read since the last evaluation. A progress line covers only the steps of its process."""
+        return dict(self._totals["evaluation"])
+
+    def load_state_dict(self, totals: Totals) -> None:
+        self._totals["evaluation"] = dict(totals)
 
     def add(self, name: str, scalar: Tensor) -> None:
         """Record a 0-dimensional tensor, which must not change afterward."""
         self._unread.setdefault((name, scalar.device), []).append(scalar)
 
+    def read(self) -> None:
+        """Add the recorded tensors to the totals of all windows."""
+        for name, value in self._read_from_devices():
+            if name == "loss":
+                self._on_loss(value)
+
+            for totals in self._totals.values():
+                total, count = totals.get(name, (0.0, 0))
+                totals[name] = (total + value, count + 1) if math.isfinite(value) else (total, count)
+
     def take(self, window: Window) -> Metrics:
         """Return the means over a window, and start the next one. NaN and infinite values are ignored."""
-        self._read_from_devices()
-        sums = self._sums[window]
-        counts = self._counts[window]
-        self._sums[window] = {}
-        self._counts[window] = Counter()
+        self.read()
+        totals = self._totals[window]
+        self._totals[window] = {}
 
-        names = sorted(sums, key=lambda name: name != "loss")  # The loss comes first.
-        return {name: sums[name] / counts[name] if counts[name] else math.nan for name in names}
+        means = {name: total / count if count else math.nan for name, (total, count) in totals.items()}
+        return dict(sorted(means.items(), key=lambda item: item[0] != "loss"))  # The loss comes first.
 
-    def _read_from_devices(self) -> None:
+    def _read_from_devices(self) -> list[tuple[str, float]]:
+        values: list[tuple[str, float]] = []
         for (name, _), scalars in self._unread.items():
-            values = torch.stack(scalars)
-            total = values.nan_to_num(nan=0, posinf=0, neginf=0).sum().item()
-            n_finite = int(values.isfinite().sum().item())
-
-            for window in get_args(Window):
-                self._sums[window][name] = self._sums[window].get(name, 0.0) + total
-                self._counts[window][name] += n_finite
+            values += [(name, value) for value in torch.stack(scalars).tolist()]
         self._unread = {}
+        return values
+
+
+def as_scalar(name: str, value: Tensor | float, call: str) -> Tensor:
+    """Return a metric of the user's as a new 0-dimensional tensor. Raises a SetupError that names the call."""
+    if name in OWN_METRICS:
+        raise SetupError(f"{call}({name}=...): the log already has a metric of this name; choose another")
+
+    try:
+        if isinstance(value, Tensor):
+            scalar = value.detach().to(torch.float32, copy=True)  # The caller may update the tensor in place.
+        else:
+            scalar = torch.tensor(value, dtype=torch.float64, device="cpu")
+    except (TypeError, ValueError):
+        raise SetupError(f"{call}({name}=...): got a {type(value).__name__}; pass a single number") from None
+    if scalar.numel() != 1:
+        raise SetupError(f"{call}({name}=...): got {scalar.numel()} values; pass a single number")
+    return scalar.reshape(())
+
+
+def format_metrics(metrics: Metrics) -> str:
+    return ", ".join(f"{name} {value:.4g}" for name, value in metrics.items())
 
 
 def append_metrics(path: Path, metrics: Metrics) -> None:

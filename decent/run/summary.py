@@ -8,6 +8,9 @@ from loguru import logger
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.batch_plan import BatchPlan
+from decent.run.cursor import DataCursor
+from decent.run.device import device_name
+from decent.run.evaluations import Setup
 from decent.run.interfaces import LanguageModel
 from decent.runtime_model import plan_rounds
 from decent.topology import count_moment_parts
@@ -20,6 +23,8 @@ def log_method_and_model(world: World, cfg: Config, workers_per_node: int, gpt: 
         logger.info(f"Restart number {n_restarts} of this run")
 
     logger.info(f"Backend: {_describe_backend(cfg)}; {_describe_workers(world, workers_per_node)}")
+    if train.transport == "host" and world.has_other_nodes and world.device.type == "cuda":
+        logger.info("Transport: NCCL inside a node, gloo through host memory between nodes")
     if train.averages_moments and world.world_size > 1:
         island_size = train.workers_per_island(workers_per_node)
         period = len(plan_rounds(world.world_size, workers_per_node, island_size, train.topology))
@@ -40,10 +45,9 @@ def log_method_and_model(world: World, cfg: Config, workers_per_node: int, gpt: 
 
 def log_batches(world: World, cfg: Config, plan: BatchPlan) -> None:
     train = cfg.train
-    tokens_per_step = train.global_batch_size * train.context_length
     logger.info(
-        f"Global batch: {train.global_batch_size} sequences x {train.context_length} tokens = {tokens_per_step:,} "
-        f"tokens per step; {train.n_steps:,} steps, {train.n_steps * tokens_per_step:,} tokens in total"
+        f"Global batch: {train.global_batch_size} sequences x {train.context_length} tokens = "
+        f"{train.tokens_per_step:,} tokens per step"
     )
 
     local_slice = world.rows(train.global_batch_size)
@@ -53,6 +57,32 @@ def log_batches(world: World, cfg: Config, plan: BatchPlan) -> None:
         f"Per rank: batch size {local_batch_size}{all_sizes}, micro-batch size {plan.micro_batch_size}, "
         f"gradient accumulation steps {math.ceil(local_batch_size / plan.micro_batch_size)}"
     )
+
+
+def log_length(cfg: Config, cursor: DataCursor, first_step: int) -> None:
+    n_steps = max(cfg.train.n_steps, first_step)
+    length = f"Length: {n_steps:,} steps, {cursor.tokens_at(n_steps):,} tokens in total"
+
+    epochs = cursor.epochs_at(n_steps)
+    if epochs is None:
+        logger.info(length)
+        return
+
+    length += f", {epochs:,.{2 if epochs >= 0.1 else 4}f} epochs of {cursor.tokens_per_epoch:,} tokens"
+    if cursor.sampling == "epochs":
+        logger.info(f"{length}, each read once per epoch")
+    else:
+        # A token is missed by all draws with probability exp(-epochs).
+        logger.info(f"{length}; random sampling reads about {-math.expm1(-epochs):.0%} of them (see train.sampling)")
+
+
+def log_evaluation_setup(cfg: Config, setup: Setup) -> None:
+    if "val_sequences" in setup:
+        source = "log.eval_full" if cfg.log.eval_full else "at most log.eval_steps x train.global_batch_size"
+        logger.info(
+            f"Validation loss: measured with {setup['val_sequences']:,} sequences of {cfg.train.context_length} tokens "
+            f"({source}); compare it only with runs that have the same"
+        )
 
 
 def log_launcher_advice(world: World) -> None:
@@ -91,7 +121,7 @@ def _describe_backend(cfg: Config) -> str:
     else:
         details = []
 
-    details.append(train.comm_dtype)
+    details.append(train.backend_comm_dtype)
     details += [f"{key} {getattr(train, key)}" for key in train.backend_facts.keys]
     return f"{train.backend} ({', '.join(details)})"
 
@@ -105,5 +135,5 @@ def _describe_workers(world: World, workers_per_node: int) -> str:
     else:
         nodes = "on several nodes"  # Nodes of unequal size also have workers_per_node = 1.
 
-    device = torch.cuda.get_device_name(world.device) if world.device.type == "cuda" else "CPU"
+    device = "CPU" if world.device.type == "cpu" else device_name(world.device)
     return f"{workers} {nodes}, {device}, torch {torch.__version__}"

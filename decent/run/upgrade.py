@@ -1,23 +1,32 @@
 """Upgrading what older versions wrote to disk. The rest of the program knows only today's formats."""
 
 import json
+import math
 import re
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, cast
+from typing import Any, NamedTuple, cast
 
+import tomli
 from loguru import logger
 
 from decent.backend import InFlight
 from decent.run import Config, checkpoint_files
-from decent.run.checkpoint_files import checkpoint_name, is_real_directory, list_checkpoints
-from decent.run.records import About
+from decent.run.checkpoint_files import Saved, checkpoint_name, is_real_directory, list_checkpoints
+from decent.run.records import About, WorkerState
 
 # Version 0.2 hid a checkpoint while writing or removing it, and kept emergency states in a hidden directory.
 HIDDEN_WHILE_WRITING = re.compile(r"\.step-\d{9}")
 HIDDEN_WHILE_REMOVING = re.compile(r"\.old-step-\d{9}")
 EMERGENCY_STATES = re.compile(r"\.left-\d{9}")
 EMERGENCY_STATE = re.compile(r"island-\d{5}")
+
+
+class OldProgress(NamedTuple):
+    """The facts that checkpoints without a data position do not record."""
+
+    global_batch_size: int
+    tokens: int
 
 
 def with_defaults(about: About) -> About:
@@ -72,6 +81,39 @@ def translate_exchange(in_flight: InFlight, cfg: Config) -> InFlight:
             upgraded["kind"] = f"{dtype} {topology} {node_size} {island_size}"
             upgraded["past"] = {"sent": sent_bounds}
     return upgraded
+
+
+def find_old_progress(saved: Saved) -> OldProgress | None:
+    """Return the progress at a checkpoint according to its run's config.toml and metrics.jsonl, or else None."""
+    try:
+        train = tomli.loads((saved.run_dir / "config.toml").read_text(encoding="utf-8"))["train"]
+        batch_size = int(train["global_batch_size"])
+        tokens_per_step = batch_size * int(train["context_length"])
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+    # The batch size may have changed on the way, so count from the last evaluation.
+    tokens = saved.step * tokens_per_step
+    with suppress(OSError):
+        for line in (saved.run_dir / "metrics.jsonl").read_bytes().splitlines():
+            with suppress(ValueError, KeyError, TypeError):
+                metrics = json.loads(line)
+                if metrics["step"] <= saved.step:
+                    tokens = int(metrics["tokens"] + (saved.step - metrics["step"]) * tokens_per_step)
+    return OldProgress(batch_size, tokens)
+
+
+def assume_progress(saved: Saved, cfg: Config) -> OldProgress:
+    """Return the progress at a checkpoint if its run had today's batch size."""
+    return OldProgress(cfg.train.global_batch_size, saved.step * cfg.train.tokens_per_step)
+
+
+def find_old_lr(state: WorkerState) -> float:
+    """Return the learning rate of a checkpoint's last step, which only its optimizer has recorded."""
+    groups = state["parts"].get("optimizer", {}).get("param_groups")
+    if not groups:
+        return math.nan
+    return groups[-1]["lr"] / groups[-1].get("lr_factor", 1)
 
 
 def find_old_run_id(run_dir: Path) -> str | None:

@@ -85,6 +85,26 @@ def test_network_metrics_get_their_own_panels(tmp_path, with_older_run):
     assert panels["Network wait (% of step time)"] == [[[10, 25]]] + [[]] * with_older_run
 
 
+def test_any_metric_can_be_plotted(tmp_path, refusal):
+    directory = write_run(tmp_path / "a", losses=[6])
+    run = plot.read_run(directory)
+    run.evaluations[0].update({f"acc${i}$": i for i in range(5)})
+
+    fig = plot.draw([run], metrics=["acc$3$", "total_train_time_s"])
+    assert [curves(fig, panel) for panel in range(1, len(fig.axes))] == [[[[10, 3]]], [[[10, 60]]]]
+    titles = [ax.get_title(loc="left") for ax in plot.draw([run], panels=True).axes]
+    assert titles[4:] == [f"acc${i}$" for i in range(5)]
+    assert "--metric acc: no run has a value for it; they have " in refusal(plot.main, directory, "--metric", "acc")
+
+
+def test_losses_on_different_sequences_get_a_note(tmp_path, capsys):
+    runs = [write_run(tmp_path / name, losses=()) for name in "ab"]
+    for run, n_sequences in zip(runs, (16, 32), strict=True):
+        (run / "metrics.jsonl").write_text(json.dumps({"step": 1, "val_loss": 5, "val_sequences": n_sequences}) + "\n")
+    assert plot.main(list(map(str, runs))) == 0
+    assert "not comparable, because they were measured with different numbers" in capsys.readouterr().err
+
+
 @pytest.mark.parametrize(
     ("x", "label", "first"),
     [("step", "Step", 10), ("tokens", "Tokens (millions)", 0.04096), ("time", "Training time (min)", 1)],

@@ -1,5 +1,7 @@
 """Which checkpoints stay, and which one a run resumes from."""
 
+from functools import reduce
+
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,6 +21,24 @@ def test_only_scheduled_checkpoints_push_out_scheduled_ones(kinds, last_is_sched
     assert kept[-1] == candidates[-1]
     assert not any(candidate.is_emergency for candidate in kept)
     assert min(n_keep, len(kinds) - kinds.count("emergency")) <= len(kept) <= n_keep + 1
+
+
+@given(st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1), st.integers(0, 20), st.integers(1, 5))
+def test_explosion_removes_no_earlier_checkpoint_and_permanent_ones_stay(kinds, n_exploded, n_keep):
+    def save(on_disk, candidate):
+        obsolete = select_obsolete([*on_disk, candidate], n_keep)
+        return [kept for kept in [*on_disk, candidate] if kept.name not in obsolete]
+
+    sound = [Candidate(str(i), scheduled, is_permanent=permanent) for i, (scheduled, permanent) in enumerate(kinds)]
+    before = reduce(save, sound, [])
+    assert {candidate for candidate in sound if candidate.is_permanent} <= set(before)
+
+    exploded = [Candidate(f"exploded {i}", True, loss_is_elevated=True) for i in range(n_exploded)]
+    after = reduce(save, exploded, before)
+    assert after == before + exploded[-n_keep:]
+
+    recovered = [Candidate(f"recovered {i}", True) for i in range(n_keep)]
+    assert [candidate for candidate in reduce(save, recovered, after) if not candidate.is_permanent] == recovered
 
 
 def test_emergency_checkpoint_must_be_ahead_by_more_than_its_lag():
