@@ -112,6 +112,8 @@ def follow(args: argparse.Namespace) -> None:
     """Join the first machine's run, again after every outage, until it has finished."""
     local = join_settings.local_settings(args.config, args.overrides)
     admitted_to = None
+    if args.config is not None:
+        logger.info(f"{args.address} is not an address of this machine, so it joins the run there")
 
     while True:
         status, address = wait_for_run(args)
@@ -281,7 +283,8 @@ def announce_address(args: argparse.Namespace) -> None:
 def explain_closed_port(args: argparse.Namespace, error: OSError) -> str:
     problem = f"cannot listen at {args.address}, port {args.port} ({error.strerror})"
     if error.errno == errno.EADDRINUSE:
-        return f"{problem}: if this run is already going, let it; for another run, pass --port {args.port % 65535 + 1}"
+        other_port = args.port % 65535 + 1
+        return f"{problem}: pass --port {other_port}, or leave out the configuration file to join a run that is there"
     return f"{problem}: pass another one, such as --port {DEFAULT_PORT}"
 
 

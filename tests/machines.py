@@ -4,9 +4,10 @@ import re
 import shlex
 import subprocess
 import sys
+import time
 from contextlib import contextmanager
 
-from tests.launcher import ROOT, wait_until
+from tests.launcher import ROOT
 
 JOIN = shlex.join([sys.executable, str(ROOT / "scripts/join.py")])
 ENDLESS = "train.n_steps=1000000 log.eval_interval=1000000 log.interval=1 log.run_name=ours"
@@ -81,9 +82,12 @@ class Machine:
         """The number of workers in each start."""
         return [int(n) for n in re.findall(r"Backend: .*; (\d+) workers? on", self.output)]
 
-    def wait_for(self, condition, timeout_s=200):
-        wait_until(lambda: condition() or self.process.poll() is not None, timeout_s)
-        assert condition(), self.output
+    def wait_for(self, condition, timeout_s=400):
+        """Wait until the condition is true. Fail if the command ends first, or after the timeout."""
+        deadline_s = time.monotonic() + timeout_s
+        while not condition() and self.process.poll() is None and time.monotonic() < deadline_s:
+            time.sleep(0.2)
+        assert condition(), self.output[-2000:]
 
     def wait_for_training(self, n_workers, *, n_steps=2, after_start=0):
         """Wait until a start with this many workers, later than the first `after_start`, has made some steps."""

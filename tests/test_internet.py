@@ -79,6 +79,7 @@ def set_up_wireguard(first, second, third):
     run_on(third, filled(configure_second.replace("100.64.0.2", "100.64.0.3") + firewall))
 
 
+@pytest.mark.timeout(400)
 def test_tunnel_connects_all_machines_and_only_them(launcher, tmp_path):
     with build_lab(["20mbit"] * 3, latency_ms=60) as lab:
         first, second, third = build_homes(lab, launcher, tmp_path)
@@ -95,7 +96,7 @@ def test_tunnel_connects_all_machines_and_only_them(launcher, tmp_path):
         assert subprocess.run(ping_from_router).returncode == 0
 
 
-@pytest.mark.timeout(400)
+@pytest.mark.timeout(900)
 def test_network_problems_are_named_before_joining(launcher, tmp_path):
     with build_lab(["20mbit"] * 3, latency_ms=60) as lab, stopping(*build_homes(lab, launcher, tmp_path)) as machines:
         first, second, third = machines

@@ -1,5 +1,6 @@
 """A node joins an elastic run that torchrun started. Whatever it gets wrong, only its own torchrun ends."""
 
+import re
 import shutil
 import socket
 from dataclasses import replace
@@ -101,6 +102,31 @@ def test_weights_that_a_checkpoint_replaces_are_not_broadcast(elastic_run):
         "os._exit(9) if x.is_floating_point() and x.numel() > 1 else broadcast(x, *a, **k)",
     ]
     elastic_run.join(on_newcomer="; ".join(lines), code=0)
+
+
+MEASURE_RESTORE = """
+from tests.multirank.workers import bytes_received
+restore = decent.Checkpoints.restore
+def measured(self):
+    before = bytes_received()
+    step = restore(self)
+    print(f"received {bytes_received() - before}", file=sys.stderr)
+    return step
+decent.Checkpoints.restore = measured
+"""
+
+
+@pytest.mark.linux
+def test_newcomer_downloads_the_state_once_and_uploads_nothing(launcher, tmp_path):
+    options = ("log.run_name=ours", "model.n_embd=128")
+    launcher.run(*options, "train.n_steps=5", log_dirs=[tmp_path / "first"], code=0)
+    state_bytes = (tmp_path / "first/ours/checkpoint/step-000000005/worker-00000.pt").stat().st_size
+
+    log_dirs = [tmp_path / "first", tmp_path / "newcomer"]
+    run = launcher.run(*options, "train.n_steps=6", n=2, nodes=2, log_dirs=log_dirs, first=MEASURE_RESTORE, code=0)
+    uploaded, downloaded = (int(re.findall(r"received (\d+)", errors)[0]) for errors in run.errors)
+    assert uploaded < 0.02 * state_bytes
+    assert downloaded == pytest.approx(state_bytes, rel=0.02)
 
 
 @pytest.mark.parametrize(

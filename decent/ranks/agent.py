@@ -18,6 +18,7 @@ from collections.abc import Generator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 
 import torch.distributed as dist
 from loguru import logger
@@ -30,9 +31,10 @@ from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRende
 
 from decent.errors import PeerError, first_line
 from decent.ranks import network
+from decent.ranks.groups import CPU
 from decent.ranks.notes import Note, Notes
 from decent.ranks.sockets import Inodes, fail_after_silence, recording_sockets, shut_down
-from decent.ranks.waiting import start_daemon
+from decent.ranks.waiting import run_interruptibly, start_daemon
 
 RUN_ID = "decent-join"
 MAX_NODES = 1024
@@ -94,18 +96,20 @@ def run_agent(machine: Machine, arguments: list[str], *, store_port: int, silenc
 
     Raises a PeerError if the connection to the other machines is lost, GaveUp, or a SignalException.
     """
-    _export_worker_settings(machine)
+    connect = partial(dist.TCPStore, machine.first_address, store_port, timeout=STORE_TIMEOUT)
     store_sockets: Inodes = {}
 
     try:
         with recording_sockets(store_sockets):
-            store = dist.TCPStore(machine.first_address, store_port, timeout=STORE_TIMEOUT)
+            store = run_interruptibly(connect, CPU)  # In this thread, it would ignore Ctrl-C.
         for fd in store_sockets:
             fail_after_silence(fd, 2 * silence_limit_s)  # This connection has data in flight.
 
-        with _disconnecting_on_signal(store_sockets):
+        with _worker_environment(machine), _disconnecting_on_signal(store_sockets):
             rendezvous = _create_rendezvous(machine, store, silence_limit_s)
-            _Agent(machine, arguments, rendezvous).run()
+            result = _Agent(machine, arguments, rendezvous).run()
+            if result.is_failed():
+                raise GaveUp(1)
             if machine.is_first:
                 rendezvous.shutdown()  # Machines that are still waiting to join learn that the run has ended.
     except (dist.DistError, RendezvousError) as error:
@@ -114,8 +118,10 @@ def run_agent(machine: Machine, arguments: list[str], *, store_port: int, silenc
         shut_down(store_sockets)  # This ends the heartbeats.
 
 
-def _export_worker_settings(machine: Machine) -> None:
-    """Set the environment variables that the agent and its workers read."""
+@contextmanager
+def _worker_environment(machine: Machine) -> Generator[None]:
+    """Set the environment variables that the agent and its workers read. The interface may change after an outage."""
+    previous = dict(os.environ)
     os.environ.update(machine.notes.environment())
     os.environ["TORCH_DISABLE_SHARE_RDZV_TCP_STORE"] = "1"  # Rank 0 hosts a new store for every round of workers.
 
@@ -124,6 +130,12 @@ def _export_worker_settings(machine: Machine) -> None:
     for name, address in network.interfaces().items():
         if address == machine.address:
             os.environ.setdefault("GLOO_SOCKET_IFNAME", name)
+
+    try:
+        yield
+    finally:
+        os.environ.clear()
+        os.environ.update(previous)
 
 
 def _create_rendezvous(machine: Machine, store: dist.Store, silence_limit_s: float) -> RendezvousHandler:
@@ -193,7 +205,7 @@ class _Agent(LocalElasticAgent):
     def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:
         result = super()._monitor_workers(worker_group)
         if result.state is WorkerState.FAILED:
-            self._require_hope(result, is_alone=worker_group.group_world_size == 1)
+            self._count_failure(result, is_alone=worker_group.group_world_size == 1)
         return result
 
     def _stop_workers(self, worker_group: WorkerGroup) -> None:
@@ -211,8 +223,8 @@ class _Agent(LocalElasticAgent):
             super()._shutdown(death_sig, SAVE_TIMEOUT_S if is_training else STARTUP_EXIT_TIMEOUT_S)
         self._notes.remove(Note.IS_TRAINING)
 
-    def _require_hope(self, result: RunResult, *, is_alone: bool) -> None:
-        """Raise GaveUp unless restarting the failed workers may help."""
+    def _count_failure(self, result: RunResult, *, is_alone: bool) -> None:
+        """Record a failure of the workers if it is this machine's own. Raises GaveUp if restarting will not help."""
         exit_code = self._notes.read(Note.GAVE_UP)
         if exit_code:
             raise GaveUp(exit_code)
