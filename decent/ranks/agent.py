@@ -19,6 +19,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
+from typing import cast
 
 import torch.distributed as dist
 from loguru import logger
@@ -107,7 +108,7 @@ def run_agent(machine: Machine, arguments: list[str], *, store_port: int, silenc
 
         with _worker_environment(machine), _disconnecting_on_signal(store_sockets):
             rendezvous = _create_rendezvous(machine, store, silence_limit_s)
-            result = _Agent(machine, arguments, rendezvous).run()
+            result = cast(RunResult, _Agent(machine, arguments, rendezvous).run())
             if result.is_failed():
                 raise GaveUp(1)
             if machine.is_first:
@@ -176,7 +177,10 @@ def _disconnecting_on_signal(sockets: Inodes) -> Generator[None]:
 
 
 class _Agent(LocalElasticAgent):
-    """Adds the rules above through the methods that torchrun's agent leaves to subclasses."""
+    """Adds the rules above through the methods that torchrun's agent leaves to subclasses.
+
+    torch decorates them in a way that hides their signatures from the type checker.
+    """
 
     def __init__(self, machine: Machine, arguments: list[str], rendezvous: RendezvousHandler) -> None:
         spec = WorkerSpec(
@@ -200,10 +204,10 @@ class _Agent(LocalElasticAgent):
             raise PeerError("the first machine was missing from the rendezvous")
 
         self._notes.remove(Note.OWN_ERROR)
-        return super()._start_workers(worker_group)
+        return super()._start_workers(worker_group)  # pyright: ignore[reportCallIssue]
 
     def _monitor_workers(self, worker_group: WorkerGroup) -> RunResult:
-        result = super()._monitor_workers(worker_group)
+        result = super()._monitor_workers(worker_group)  # pyright: ignore[reportCallIssue]
         if result.state is WorkerState.FAILED:
             self._count_failure(result, is_alone=worker_group.group_world_size == 1)
         return result
@@ -213,7 +217,7 @@ class _Agent(LocalElasticAgent):
             logger.info("A machine is joining: the workers save, and restart with it")
         else:
             logger.info("Restarting with the machines that are still there")
-        super()._stop_workers(worker_group)
+        super()._stop_workers(worker_group)  # pyright: ignore[reportCallIssue]
 
     def _shutdown(self, death_sig: signal.Signals = signal.SIGTERM, timeout: int = 0) -> None:
         """Stop the workers. While they do not train, the first machine asks newcomers to wait."""
