@@ -89,6 +89,23 @@ class CudaStream:
         return time.perf_counter() - idle_since_s
 
 
+class Instant:
+    """The time at which a device finishes the work that is queued on its current stream. On a CPU, that is now."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._host_s = time.perf_counter()
+        self._event: torch.cuda.Event | None = None
+        if device.type == "cuda":
+            self._event = torch.cuda.Event(enable_timing=True)
+            self._event.record(torch.cuda.current_stream(device))
+
+    def seconds_since(self, earlier: "Instant") -> float:
+        """Return the time between two instants of one device, which must have reached both."""
+        if self._event is None or earlier._event is None:
+            return self._host_s - earlier._host_s
+        return earlier._event.elapsed_time(self._event) / 1000
+
+
 def wait_for_collectives(device: torch.device, timeout_s: float | None) -> None:
     """Wait for everything on a GPU's current stream, unless a rank is lost. On a CPU there is nothing to wait for."""
     if device.type == "cuda":

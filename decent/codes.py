@@ -3,32 +3,69 @@
 Two ranks average in a form in which the quantizer Q cannot move their mean, since one adds what the other subtracts:
 
     x_i <- x_i + W_ij (Q(x_j) - Q(x_i))
+
+This file has the interface, floating-point casts and int8. The codec for int1 is in signs.py.
 """
 
-from collections.abc import Callable, Sequence
-from typing import Protocol
+from collections.abc import Sequence
+from typing import Literal, NamedTuple, Protocol
 
 import torch
 from torch import Tensor
 
 from decent.backend import CodecState
 from decent.modulo import REACH, plan_modulo
-from decent.topology import BLOCK, Topology
+from decent.topology import BLOCK, SIGN_GROUP, Topology
 
 GROUP = 128  # values that share a scale in AbsmaxInt8
 INT4: torch.dtype = torch.int4  # pyright: ignore[reportAttributeAccessIssue]
+INT1: torch.dtype = torch.int1  # pyright: ignore[reportAttributeAccessIssue]
 
-# Exchanges per-block bounds. It returns their maximum over the local side, followed by those of each peer.
-Compare = Callable[[Tensor], list[Tensor]]
+CommDtype = torch.dtype | Literal["auto"] | None  # None sends values as they are.
+
+COMM_DTYPES: dict[str, CommDtype] = {
+    "float32": None,
+    "bfloat16": torch.bfloat16,
+    "int8": torch.int8,
+    "int4": INT4,
+    "int1": INT1,
+    "auto": "auto",
+}
+
+
+class Fragment(NamedTuple):
+    """The parameters that an exchange averages, and the round of the topology in which it does."""
+
+    buffer_index: int
+    span: slice
+    round_: int
+
+
+class Staged(NamedTuple):
+    """A fragment that a codec has made ready to be averaged."""
+
+    x: Tensor  # Each rank of a node or island sends one contiguous shard of it.
+    out: Tensor  # room for the average
+    side_info: Tensor | None = None  # for this rank's shard; see Codec
 
 
 class Codec(Protocol):
-    def encode(self, x: Tensor, scales: Tensor | None, /) -> Tensor:
-        """Return what is sent for x."""
+    """Encodes chunks of 1-D tensors.
+
+    Side information is what both peers know about a chunk without receiving it: int8's scales, or int1's reference. Its
+    second dimension runs over the chunk's blocks.
+    """
+
+    def encode(self, x: Tensor, side_info: Tensor | None, /) -> Tensor:
+        """Return the message for x."""
+        ...
+
+    def empty_message(self, x: Tensor, /) -> Tensor:
+        """Return room for a peer's message."""
         ...
 
     def average(
-        self, x: Tensor, sent: Tensor, received: Tensor, scales: Tensor | None, weight: float, /, out: Tensor
+        self, x: Tensor, sent: Tensor, received: Tensor, side_info: Tensor | None, weight: float, /, out: Tensor
     ) -> None:
         """Write the average of x and the peer's tensor, which has this weight, to `out`."""
         ...
@@ -40,18 +77,41 @@ class ParameterCodec(Codec, Protocol):
     is_stateful: bool
     past: CodecState
 
-    def agree(
-        self, x: Tensor, buffer_index: int, fragment: slice, chunk_size: int, compare: Compare, /, *, repeats: bool
-    ) -> tuple[Tensor, Tensor | None]:
-        """Agree with the peers on scales for x, a fragment of a buffer. Return room for its average, and the scales.
+    def stage(self, x: Tensor, fragment: Fragment, chunk_size: int, /, *, repeats: bool) -> Staged:
+        """Prepare to average x, the values of a fragment.
 
         `repeats` means that the state comes from a checkpoint that had this exchange in flight.
         """
         ...
 
+    def commit(self, staged: Staged, fragment: Fragment, /) -> Tensor:
+        """Return the average of a finished exchange, which is about to be applied."""
+        ...
+
     def restart(self, common: Sequence[Tensor], past: CodecState | None = None) -> None:
         """Reset the state: to `past` as far as that is given, and otherwise to buffers that all ranks share."""
         ...
+
+
+def parse_comm_dtype(comm_dtype: torch.dtype | str | None) -> CommDtype:
+    """Return the meaning of a name of train.comm_dtype, or of a dtype. Raises a ValueError if no codec sends it."""
+    if isinstance(comm_dtype, str) and comm_dtype in COMM_DTYPES:
+        return COMM_DTYPES[comm_dtype]
+
+    if comm_dtype is None:
+        return None
+    if isinstance(comm_dtype, torch.dtype) and (comm_dtype.is_floating_point or comm_dtype in COMM_DTYPES.values()):
+        return comm_dtype
+
+    names = ", ".join(f'"{name}"' for name in COMM_DTYPES)
+    raise ValueError(f"comm_dtype = {comm_dtype!r} is not supported: use one of {names}")
+
+
+def bytes_per_value(comm_dtype: torch.dtype) -> float:
+    """Return the size of a value in a message. int8's scales add less than 2%, and are not counted."""
+    if comm_dtype == INT1:
+        return 1 / 8 + 2 / SIGN_GROUP
+    return 1 if comm_dtype == INT4 else comm_dtype.itemsize
 
 
 def count_parts(gossip_every: int, comm_dtype: torch.dtype | None) -> int:
@@ -72,11 +132,17 @@ class Cast:
         self._dtype = dtype
         self.past: CodecState = {}
 
-    def agree(self, x: Tensor, *_: object, repeats: bool) -> tuple[Tensor, None]:
-        return torch.empty_like(x), None
+    def stage(self, x: Tensor, *_: object, repeats: bool) -> Staged:
+        return Staged(x, out=torch.empty_like(x))
+
+    def commit(self, staged: Staged, fragment: Fragment) -> Tensor:
+        return staged.out
 
     def encode(self, x: Tensor, scale: Tensor | None) -> Tensor:
         return x if self._dtype is None else x.to(self._dtype)
+
+    def empty_message(self, x: Tensor) -> Tensor:
+        return torch.empty_like(x, dtype=self._dtype)
 
     def average(
         self, x: Tensor, ours: Tensor, theirs: Tensor, scale: Tensor | None, weight: float, out: Tensor
@@ -100,42 +166,55 @@ class ModuloInt8:
 
     is_stateful = True
 
-    def __init__(self, topology: Topology, buffers: Sequence[Tensor]) -> None:
+    def __init__(self, topology: Topology, buffers: Sequence[Tensor], device: torch.device | None = None) -> None:
         self._grid = plan_modulo(topology)
+        averages = [buffer.to(device, copy=True) for buffer in buffers]
 
         def zero_bounds() -> list[Tensor]:
-            return [buffer.new_zeros(len(buffer) // BLOCK, dtype=torch.float32) for buffer in buffers]
+            return [average.new_zeros(len(average) // BLOCK, dtype=torch.float32) for average in averages]
 
-        averages = [buffer.clone() for buffer in buffers]
         self.past: CodecState = {"averages": averages, "sent": zero_bounds(), "met": zero_bounds()}
 
-    def agree(
-        self, x: Tensor, i: int, part: slice, size: int, compare: Compare, *, repeats: bool
-    ) -> tuple[Tensor, Tensor | None]:
-        """See ParameterCodec.agree. The scales are (peers, blocks), or None if this round has no pairs."""
-        blocks = slice(part.start // BLOCK, part.stop // BLOCK)
-        last_average = self.past["averages"][i][part]
-        local_bounds = self.past["sent"][i][blocks]
-        largest_bounds = self.past["met"][i][blocks]
+    def stage(self, x: Tensor, fragment: Fragment, chunk_size: int, *, repeats: bool) -> Staged:
+        """Bound each block's change since its last average. The ranks compare these bounds before they can encode."""
+        last_average = self.past["averages"][fragment.buffer_index][fragment.span]
+        local_bounds = self._per_block("sent", fragment)
+        largest_bounds = self._per_block("met", fragment)
 
-        # Bound each block's change since its last average. Going chunk by chunk keeps the temporaries small.
+        # Going chunk by chunk keeps the temporaries small.
         if not repeats:
-            for start in range(0, len(x), size):
-                chunk = slice(start, start + size)
-                chunk_blocks = slice(start // BLOCK, (start + size) // BLOCK)
-                bounds = self._grid.bound(x[chunk], last_average[chunk], largest_bounds[chunk_blocks])
-                local_bounds[chunk_blocks].copy_(bounds)
+            for start in range(0, len(x), chunk_size):
+                chunk = slice(start, start + chunk_size)
+                blocks = slice(start // BLOCK, (start + chunk_size) // BLOCK)
+                local_bounds[blocks].copy_(self._grid.bound(x[chunk], last_average[chunk], largest_bounds[blocks]))
+        return Staged(x, out=last_average)
 
-        side_bounds, *peer_bounds = compare(local_bounds.clone())
-        largest_bounds.copy_(torch.stack([side_bounds, *peer_bounds]).amax(0))
+    def bounds(self, fragment: Fragment) -> Tensor:
+        """Return the bounds of a staged fragment, (blocks,)."""
+        return self._per_block("sent", fragment)
 
+    def agree_on_scales(self, fragment: Fragment, bounds: Sequence[Tensor]) -> Tensor | None:
+        """Return the scales of a fragment, (peers, blocks), or None if this round has no pairs.
+
+        Args:
+            bounds: their maximum over the ranks that sum without quantizing, followed by those of each peer.
+        """
+        self._per_block("met", fragment).copy_(torch.stack([*bounds]).amax(0))
+
+        side_bounds, *peer_bounds = bounds
         if not peer_bounds:
-            return last_average, None
-        return last_average, torch.stack([self._grid.width(side_bounds, bounds) for bounds in peer_bounds])
+            return None
+        return torch.stack([self._grid.width(side_bounds, other) for other in peer_bounds])
+
+    def commit(self, staged: Staged, fragment: Fragment) -> Tensor:
+        return staged.out
 
     def encode(self, x: Tensor, scales: Tensor | None) -> Tensor:
         assert scales is not None
         return self._grid.encode(x, scales)
+
+    def empty_message(self, x: Tensor) -> Tensor:
+        return x.new_empty(len(x) // BLOCK, BLOCK, dtype=torch.int8)
 
     def average(
         self, x: Tensor, sent: Tensor, received: Tensor, scales: Tensor | None, weight: float, out: Tensor
@@ -153,6 +232,9 @@ class ModuloInt8:
             for tensor, new_tensor in zip(self.past[name], new_tensors, strict=False):
                 tensor.copy_(new_tensor)
 
+    def _per_block(self, name: str, fragment: Fragment) -> Tensor:
+        return self.past[name][fragment.buffer_index][fragment.span.start // BLOCK : fragment.span.stop // BLOCK]
+
 
 class AbsmaxInt8:
     """int8 for momentum and for DiLoCo's changes: absmax quantization with one scale per GROUP values.
@@ -166,6 +248,9 @@ class AbsmaxInt8:
         scales = (groups.abs().amax(1, keepdim=True) / REACH).clamp_(min=1e-30).bfloat16()  # (groups, 1)
         values = (groups / scales).clamp_(-REACH, REACH).round_().to(torch.int8)
         return torch.cat([values, scales.view(torch.int8)], dim=1)
+
+    def empty_message(self, x: Tensor) -> Tensor:
+        return x.new_empty(len(x) // GROUP, GROUP + 2, dtype=torch.int8)
 
     def decode(self, code: Tensor) -> Tensor:
         scales = code[:, GROUP:].contiguous().view(torch.bfloat16).float()

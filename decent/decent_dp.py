@@ -17,10 +17,10 @@ which change no parameter, and it writes the averages elsewhere. On a slow netwo
 of the buffer. The flat buffers, averaged() and the checks for misuse are inherited from Replica.
 """
 
-import math
 from collections.abc import Callable, Generator, Iterable
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
+from numbers import Integral
 from typing import Any, Literal
 
 import torch
@@ -29,16 +29,18 @@ from torch import Tensor, nn
 from torch.profiler import record_function
 
 from decent.allreduce_dp import AllReduceDP
+from decent.auto import AutoTuner, Setting, first_codec
 from decent.backend import InFlight
-from decent.codes import count_parts
-from decent.exchange import Exchange
+from decent.codes import INT1, count_parts, parse_comm_dtype
+from decent.exchange import Exchange, require_sendable
 from decent.moments import AfterChange, Moments
-from decent.pace import Pace
-from decent.ranks.groups import new_group
+from decent.ranks.groups import new_island_group
 from decent.ranks.liveness import blame
 from decent.ranks.world import World
 from decent.replica import Replica
-from decent.topology import build_topology
+from decent.signs import find_padding
+from decent.topology import Topology, build_topology, make_symmetric
+from decent.wrapping import require_wrappable
 
 
 class DecentDP(Replica):
@@ -50,10 +52,11 @@ class DecentDP(Replica):
     Args:
         topology: who averages with whom; a name in topology.TOPOLOGIES. None picks one that suits the nodes.
         local_world_size: ranks per node. By default it is taken from the launcher.
-        comm_dtype: torch.bfloat16 or torch.int8 quantizes what is sent, in a way that preserves the mean over the
-            ranks. torch.int4 means int8 with twice as many fragments.
+        comm_dtype: "bfloat16", "int8" or "int1", or the torch dtype of that name, quantizes what is sent, in a way that
+            preserves the mean over the ranks. "int4" means int8 with twice as many fragments. "auto" measures the
+            network, and takes int1 if it is too slow for int8.
         gossip_every: the number of fragments, k. Ranks still communicate in every step, but send 1/k of the parameters.
-            "auto" times the network and one step's compute, and picks the smallest k at which the two overlap.
+            "auto" keeps k at the smallest value with which communication overlaps with compute.
         timeout_s: how long to wait for a rank that does not respond. None means PyTorch's default.
         island_size: this many consecutive ranks all-reduce their gradients as in DDP, and gossip as one unit. In an
             island, every parameter needs a gradient in every step.
@@ -67,7 +70,7 @@ class DecentDP(Replica):
         module: nn.Module,
         topology: str | None = None,
         local_world_size: int | None = None,
-        comm_dtype: torch.dtype | None = None,
+        comm_dtype: torch.dtype | str | None = None,
         gossip_every: int | Literal["auto"] = 1,
         timeout_s: float | None = None,
         island_size: int = 1,
@@ -75,30 +78,50 @@ class DecentDP(Replica):
         shares: tuple[int, ...] = (),
         seed: int = 42,
     ) -> None:
-        if gossip_every != "auto" and gossip_every < 1:
-            raise ValueError(f"gossip_every = {gossip_every} must be at least 1")
+        require_wrappable(module, timeout_s)
+        if gossip_every != "auto":
+            _require_count("gossip_every", gossip_every)
+        _require_count("island_size", island_size)
+        requested = Setting(parse_comm_dtype(comm_dtype), gossip_every)
 
         world = World.from_env()
         if local_world_size is None:
             node_sizes = set(world.all_gather(world.local_world_size))
             local_world_size = node_sizes.pop() if len(node_sizes) == 1 else 1  # If nodes differ, each rank is a node.
-        self.topology = build_topology(topology, dist.get_world_size(), local_world_size, island_size, shares, seed)
+        self._requested_topology = build_topology(
+            topology, dist.get_world_size(), local_world_size, island_size, tuple(shares), seed
+        )
 
-        super().__init__(module, self._topology_weights(), timeout_s)
+        # With "auto", these two may change later. gossip_every is None while the first choice is being measured.
+        self.comm_dtype = first_codec(requested.comm_dtype, self._requested_topology)
+        self.gossip_every = None if requested.is_auto else int(gossip_every)
+        self.topology = self._topology_for(self.comm_dtype)
+        require_sendable(self.topology, self.comm_dtype)
+
+        settings = {
+            "topology": self.topology.name,
+            "comm_dtype": str(requested.comm_dtype),
+            "gossip_every": gossip_every,
+            "island_size": island_size,
+            "seed": seed,
+        }
+        super().__init__(module, self._topology_weights(), timeout_s, settings)
         self.island_size = island_size
-        self.gossip_every = None if gossip_every == "auto" else gossip_every  # None until it has been measured
-        self._comm_dtype = comm_dtype
+        self._requested = requested
         self._moments: Moments | None = None
-        self._pace: Pace | None = None
+        self._tuner: AutoTuner | None = None
 
         # The island wraps the same module, so it must not be registered as a submodule of this one.
         self._island: AllReduceDP | None = None
         if island_size > 1:
             object.__setattr__(self, "_island", self._join_island())
 
-        self._exchange = Exchange(self.topology, self._flat, comm_dtype=comm_dtype, timeout_s=timeout_s)
+        self._exchange = Exchange(self.topology, self._flat, comm_dtype=self.comm_dtype, timeout_s=timeout_s)
+        self._padding = self._find_padding()
         with self._blame_peers():
             world.run_with_timeout(self._connect, timeout_s)
+            if requested.is_auto:
+                self._tuner = AutoTuner(self._exchange, requested, timeout_s)
 
         # Count from here on, without the traffic of connecting. An island adds its gradients to the same totals.
         self._exchange.traffic = self.traffic
@@ -123,20 +146,36 @@ class DecentDP(Replica):
             self._island.mix()
 
         with record_function("gossip.mix"), self._blame_peers():
-            if self._pace is not None and self._pace.is_timing:
-                # This step ran without an exchange, to time compute alone. Choose k now, and make up for the exchange.
-                self.gossip_every = self._pace.choose(self._fraction_sent)
-                self._start()
-            self._exchange.finish_()
+            if self._tuner is not None:
+                self._end_compute(self._tuner)
+
+            # The default rule needs no copy of the average.
+            has_own_rule = getattr(self.combine, "__func__", None) is not DecentDP.combine
+            self._exchange.finish_(self.combine if has_own_rule else None)
+            for buffer, padding in zip(self._flat, self._padding, strict=False):
+                buffer.index_fill_(0, padding, 0)
+        self._end_mix()
+
+    def combine(self, x: Tensor, wx: Tensor) -> Tensor:
+        """Return the parameters after mixing. Override this for a mixing rule of your own; simulate() can check it.
+
+        Args:
+            x: this rank's values of the fragment that was exchanged, 1-D.
+            wx: their weighted average over this round's group, sum_j W[i,j] x_j.
+        """
+        return wx
 
     def exchange(self) -> None:
         """Start averaging the parameters, and return at once. Nothing may change them until the next mix()."""
         self._begin_exchange()
-        with record_function("gossip.exchange"):
+        with record_function("gossip.exchange"), self._blame_peers():
+            if self._tuner is not None and self.gossip_every is not None:
+                self.gossip_every = self._tuner.adapt(self.gossip_every, self._moments)
             self._start()
+        self._end_exchange()
 
-        if self._pace is not None and self.gossip_every is None:
-            self._pace.begin()  # With "auto", nothing was started. Time the next step's compute alone.
+        if self._tuner is not None and self.gossip_every is None:
+            self._tuner.pace.begin()  # Nothing was started. Time the next step's compute alone.
 
     def wait(self) -> None:
         """Wait for the exchange in flight. Its result stays valid for the next mix()."""
@@ -155,7 +194,7 @@ class DecentDP(Replica):
             tensors: returns the tensors, which have the same sizes on all ranks.
             every: each step averages a fragment, so that all values are averaged within this many steps.
             then: runs after mix() has changed a fragment. It gets a function that returns this fragment of a tensor.
-            exact: True all-reduces over all ranks in bfloat16. False gossips in int8, like the parameters.
+            exact: True all-reduces over all ranks in bfloat16. False gossips in int8, or as signs under int1.
         """
         self._moments = Moments(tensors, every, then, exact)
 
@@ -165,8 +204,8 @@ class DecentDP(Replica):
         with super().averaged():
             yield
 
-        if self._pace is not None and self._pace.is_timing:
-            self._pace.begin()  # The block is not part of the step that is being timed.
+        if self._tuner is not None and self._tuner.pace.is_timing:
+            self._tuner.pace.begin()  # The block is not part of the step that is being timed.
 
     def weigh(self, shares: tuple[int, ...]) -> None:
         """Weight every rank by its local batch size from now on.
@@ -174,21 +213,27 @@ class DecentDP(Replica):
         All ranks must hold the same parameters, or be about to load a checkpoint that was saved with these shares.
         """
         self._exchange.drop()
-        self.topology = replace(self.topology, shares=shares)
+        self._requested_topology = replace(self._requested_topology, shares=shares)
+        self._start_over()
         self.weights = self._topology_weights()
-        self._exchange.plan(self.topology)
-        self._exchange.code.restart(self._flat)
 
     def in_flight(self) -> InFlight:
         """Return what resume_exchange() needs, besides the parameters, to restart the exchange in flight."""
-        state: InFlight = {"step": self.step, "gossip_every": self.gossip_every, "kind": self._codec_signature}
+        state = super().in_flight()
+        state["gossip_every"] = self.gossip_every
+        state["kind"] = self._codec_signature(self.comm_dtype)
+        if not self._exchange.code.is_stateful:
+            return state
 
-        codec = self._exchange.code
-        if codec.is_stateful:
-            self.wait()  # The exchange updates the codec's state.
-            state["past"] = dict(codec.past)
-            if self.gossip_every is not None and count_parts(self.gossip_every, self._comm_dtype) == 1:
-                state["past"]["averages"] = []  # Restarting the exchange recomputes all of them.
+        if self.comm_dtype == INT1:
+            state["is_per_rank"] = True
+            state["past"] = self._exchange.state()
+            return state
+
+        self.wait()  # The exchange updates int8's state.
+        state["past"] = self._exchange.state()
+        if self._exchange.covers_all_parameters:
+            state["past"]["averages"] = []  # Restarting the exchange recomputes all of them.
         return state
 
     def resume_exchange(self, in_flight: InFlight) -> None:
@@ -198,75 +243,119 @@ class DecentDP(Replica):
         """
         with self._blame_peers():
             self._exchange.drop()
-        self._resume_at(in_flight["step"])
+        super().resume_exchange(in_flight)
+        if self._tuner is not None:
+            self._restore_choice(self._tuner, in_flight)
 
-        # With gossip_every = "auto", keep the saved choice if it still applies. Otherwise measure again.
-        saved_gossip_every = in_flight["gossip_every"]
-        same_setup = in_flight.get("kind") == self._codec_signature
-        if self._pace is not None:
-            self.gossip_every = saved_gossip_every if same_setup else None
-            self._pace.cancel()
-        same_fragments = saved_gossip_every == self.gossip_every
+        same_codec = in_flight.get("kind") == self._codec_signature(self.comm_dtype)
+        same_fragments = in_flight["gossip_every"] == self.gossip_every
 
-        # The int8 codec has state: its scales follow the change of each block since the last average.
-        codec = self._exchange.code
-        saved_codec_state = in_flight.get("past") if same_setup and same_fragments else None
+        # The state of int8 and int1 describes what the peers have sent each other so far.
+        saved_codec_state = in_flight.get("past") if same_codec and same_fragments else None
         if saved_codec_state:
-            codec.restart(self._flat, saved_codec_state)
-        elif codec.is_stateful:
-            # The saved state is unusable. Use the global mean as the reference that all ranks share.
-            global_mean = [buffer.clone() for buffer in self._flat]
-            self._mean_over_workers_(global_mean)
-            codec.restart(global_mean)
+            self._exchange.restore(saved_codec_state, self.step, count_parts(self.gossip_every or 1, self.comm_dtype))
+        else:
+            self._restart_codec()
 
         if same_fragments and self.step > 0:
             self._start(repeats=bool(saved_codec_state))
 
     def _start(self, *, repeats: bool = False) -> None:
         """Start the exchange that follows step number self.step. `repeats` means that a checkpoint had it in flight."""
-        if self.gossip_every is not None:
-            n_fragments = count_parts(self.gossip_every, self._comm_dtype)
-            self._exchange.start(self.step, n_fragments, self._moments, repeats=repeats)
+        if self.gossip_every is None:
+            return
+
+        n_fragments = count_parts(self.gossip_every, self.comm_dtype)
+        self._exchange.start(self.step, n_fragments, self._moments, repeats=repeats)
+        if self._tuner is not None:
+            self._tuner.exchange_started(self.step, self.gossip_every, self._moments)
 
     def _join_island(self) -> AllReduceDP:
         """Return DDP over this rank's island. All ranks must create every island's group, in the same order."""
         island_groups = [
-            new_group(self._device, self._timeout_s, ranks=range(first_rank, first_rank + self.island_size))
+            new_island_group(self._device, self._timeout_s, ranks=range(first_rank, first_rank + self.island_size))
             for first_rank in range(0, dist.get_world_size(), self.island_size)
         ]
         group = island_groups[dist.get_rank() // self.island_size]
         return AllReduceDP(self.module, self._device, timeout_s=self._timeout_s, group=group)
 
     def _connect(self) -> None:
-        """Open the connections of every round, and measure them if gossip_every is "auto"."""
+        """Open the connections of every round."""
         for round_ in range(self.topology.period):
             self._exchange.connect(round_)
 
-        if self.gossip_every is None:
-            self._pace = Pace(self._exchange, self.topology.period)
-            self._exchange.code.restart(self._flat)  # The measurements have changed the codec's state.
+    # Changing the codec or the number of fragments. All of this is collective.
 
-    def _fraction_sent(self, gossip_every: int) -> float:
-        """Return the bytes sent in one step, as a fraction of the bytes that all parameters would take."""
-        n_fragments = count_parts(gossip_every, self._comm_dtype)
-        n_moment_fragments = math.inf
-        if self._moments is not None:
-            n_moment_fragments = self._moments.count_parts(n_fragments, self.topology.period)
+    def _end_compute(self, tuner: AutoTuner) -> None:
+        """Time this step's compute. After the step that ran without an exchange, choose, and make up for that one."""
+        if not tuner.pace.is_timing:
+            tuner.compute_ended()
+            return
 
-        bytes_per_parameter = (self._comm_dtype or self._flat[0].dtype).itemsize
-        parameter_fraction = 1 / n_fragments
-        momentum_fraction = 1 / bytes_per_parameter / n_moment_fragments  # A momentum value always takes one byte.
-        return parameter_fraction + momentum_fraction
+        comm_dtype, self.gossip_every = tuner.choose(self._moments)
+        if comm_dtype != self.comm_dtype:
+            # Nothing has been exchanged yet, so int8's last averages are still the same on all ranks.
+            common = self._exchange.code.past["averages"]
+            self._use_codec(comm_dtype)
+            self._exchange.restart(common)
+        self._start()
+
+    def _restore_choice(self, tuner: AutoTuner, in_flight: InFlight) -> None:
+        """Keep what "auto" had chosen, if it still applies. Otherwise measure again."""
+        self._start_over()
+        for comm_dtype in tuner.codecs:
+            if in_flight.get("kind") == self._codec_signature(comm_dtype) and in_flight["gossip_every"] is not None:
+                self._use_codec(comm_dtype)
+                self.gossip_every = tuner.keep(in_flight["gossip_every"])
+
+    def _buffers_changed(self) -> None:
+        self._exchange.buffers = self._flat
+        self._start_over()
+        self._restart_codec()
+
+    def _start_over(self) -> None:
+        """Discard the codec's state, and whatever "auto" has chosen."""
+        self._use_codec(first_codec(self._requested.comm_dtype, self._requested_topology))
+        if self._tuner is not None:
+            self._tuner.forget()
+            self.gossip_every = None
+
+    def _use_codec(self, comm_dtype: torch.dtype | None) -> None:
+        """Plan the exchange for this codec, which begins as if all ranks held the same parameters."""
+        previous_rounds = self.topology.rounds
+        self.comm_dtype = comm_dtype
+        self.topology = self._topology_for(comm_dtype)
+
+        self._exchange.comm_dtype = comm_dtype
+        self._exchange.plan(self.topology)
+        self._padding = self._find_padding()
+        if self.topology.rounds != previous_rounds:
+            World.from_env().run_with_timeout(self._connect, self._timeout_s)
+
+    def _restart_codec(self) -> None:
+        """Make the global mean the reference that all ranks share, if the codec needs one."""
+        if self._exchange.code.is_stateful:
+            global_mean = [buffer.clone() for buffer in self._flat]
+            self._mean_over_workers_(global_mean)
+            self._exchange.restart(global_mean)
+
+    def _topology_for(self, comm_dtype: torch.dtype | None) -> Topology:
+        return make_symmetric(self._requested_topology) if comm_dtype == INT1 else self._requested_topology
+
+    def _find_padding(self) -> list[Tensor]:
+        """Return what to reset to zero after mixing: int1 moves a buffer's padding, which no checkpoint holds."""
+        if self.comm_dtype != INT1:
+            return []
+        return [find_padding(buffer, self._exchanged_parameters()) for buffer in self._flat]
 
     def _topology_weights(self) -> list[float]:
         return [self.topology.weight_of(rank) for rank in range(self.topology.world_size)]
 
-    @property
-    def _codec_signature(self) -> str:
-        """The settings on which the codec's state depends. Checkpoints store this string, so its format is fixed."""
+    def _codec_signature(self, comm_dtype: torch.dtype | None) -> str:
+        """Return the settings on which a codec's state depends. Checkpoints store this string in a fixed format."""
         topology = self.topology
         node_size = topology.local_world_size if topology.name == "alternating-exp-ring" else 1
-        return f"{self._comm_dtype} {topology.name} {node_size} {self.island_size}"
+        return f"{comm_dtype} {topology.name} {node_size} {self.island_size}"
 
     def _blame_peers(self) -> AbstractContextManager[None]:
         """Return a block in which a communication failure becomes a PeerError that names the current peers."""
@@ -275,3 +364,10 @@ class DecentDP(Replica):
             return self._exchange.peers or self._all_ranks()
 
         return blame(self.step, peers)
+
+
+def _require_count(name: str, value: object) -> None:
+    if not isinstance(value, Integral) or isinstance(value, bool):
+        raise ValueError(f"{name} = {value!r} must be an integer")
+    if int(value) < 1:
+        raise ValueError(f"{name} = {value} must be at least 1")

@@ -15,49 +15,81 @@ algorithm depends on who averages:
 From large to small: a buffer holds all parameters of one dtype, a fragment is what one step exchanges, a shard is one
 rank's part of a fragment, a chunk is one message, and a block is 1,024 parameters that share an int8 scale.
 
-The codec (codes.py) decides what goes on the wire. In int8, a parameter x becomes the integer q = round(x / scale), and
-only the low 8 bits of q are sent. The receiver picks the q with those bits that is closest to its own x / scale, which
-is correct while the two ranks differ by less than 127 scales. To guarantee that, the ranks first compare how much each
-block has changed lately, and derive its scale from that (modulo.py).
+The codec decides what goes on the wire:
+
+* In int8 (codes.py), a parameter x becomes the integer q = round(x / scale), and only the low 8 bits of q are sent. The
+  receiver picks the q with those bits that is closest to its own x / scale, which is correct while the two ranks differ
+  by less than 127 scales. To guarantee that, the ranks first compare how much each block has changed lately, in a
+  handshake, and derive its scale from that (modulo.py).
+* In int1 (signs.py), a pair keeps a shared estimate of its parameters, and sends the signs of the distance from it.
+
+The handshake, the momentum and the parameters share their round trips (pipeline.py). If GPUs communicate through gloo,
+start() copies the fragment to host memory and finish_() copies the average back, so the thread never touches a GPU.
 """
 
 import math
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
-from torch.nn.functional import pad
 from torch.profiler import record_function
 
 from decent import background
-from decent.backend import Traffic
-from decent.codes import INT4, AbsmaxInt8, Cast, Codec, ModuloInt8, ParameterCodec
-from decent.moments import Moments
-from decent.ranks.groups import CLOSED, close_at_end, new_group
-from decent.ranks.waiting import as_network_error
-from decent.topology import BLOCK, Group, Topology, choose_part, plan_group
+from decent.backend import CodecState, Traffic
+from decent.background import Instant
+from decent.codes import INT1, INT4, AbsmaxInt8, Cast, Codec, Fragment, ModuloInt8, ParameterCodec, Staged
+from decent.modulo import plan_modulo
+from decent.moments import Moments, pad_to_multiple
+from decent.pipeline import Pipeline, Swap, wait_for_all
+from decent.ranks.groups import CLOSED, close_at_end, new_group, transport_device
+from decent.signs import Signs, SignsWithFeedback
+from decent.topology import BLOCK, SIGN_GROUP, Group, RoundOrder, Topology, choose_part, plan_group
 
 MIN_CHUNK_NUMEL = {"gloo": 2**18, "nccl": 2**24}  # Every message has a fixed cost.
 
 # A chunk launches up to 41 kernels and CUDA queues about 1,000, so on a GPU a shard has at most 20 chunks.
 MIN_CHUNK_FRACTION = {"gloo": 0, "nccl": 1 / 20}
 
-CHUNKS_IN_FLIGHT = 9
+# Under gloo these must fill a long-distance link, even in int1. Under NCCL they take GPU memory.
+CHUNKS_IN_FLIGHT = {"gloo": 32, "nccl": 9}
+
+Combine = Callable[[Tensor, Tensor], Tensor]  # returns the new parameters, given x and Wx
 
 
-class PendingChunk(NamedTuple):
-    """A chunk whose send and receive have been posted but not yet waited for."""
+class Transfer(NamedTuple):
+    """A tensor that is averaged over a group. The rows of x and out are its shards."""
 
-    span: slice
-    sent: Tensor
-    received: Tensor
-    scales: Tensor | None
-    works: list[dist.Work]
+    group: Group
+    codec: Codec
+    x: Tensor
+    out: Tensor
+    swaps: deque[Swap]  # one for each chunk of this rank's shard, if the rank has a peer
+
+
+class Handshake:
+    """A small message to each peer at the start of an exchange. It carries int8's bounds, and measures the latency."""
+
+    def __init__(self, local: Tensor, swaps: list[Swap]) -> None:
+        self.ended: Instant | None = None
+        self.values = [local]  # After wait(), those of each peer follow.
+        self._swaps = swaps
+
+    def wait(self) -> None:
+        if self.ended is None:
+            self.values += [swap.wait() for swap in self._swaps]
+            self.ended = Instant(self.values[0].device)
+
+
+class Timing(NamedTuple):
+    """The two phases of an exchange on one rank, in seconds."""
+
+    handshake_s: float  # the latency, and any time until the peers started their exchange
+    transfer_s: float
 
 
 class Exchange:
@@ -75,51 +107,110 @@ class Exchange:
         comm_dtype: torch.dtype | None = None,
         timeout_s: float | None = None,
     ) -> None:
-        if comm_dtype is not None and topology.name == "complete":
-            # Rounding inside an all-reduce would move the mean in every step, by as much as an update does.
-            raise ValueError(f'topology "complete" cannot send {comm_dtype}: use "exp" or "ring", or send float32')
-
-        self._buffers = buffers
-        self._comm_dtype = comm_dtype
-        self._backend = dist.get_backend()
+        self.buffers = buffers  # Call plan() after changing this or comm_dtype.
+        self.comm_dtype = comm_dtype
+        self._rank = dist.get_rank()
+        self._device = transport_device(buffers[0].device)
+        self._backend = "nccl" if self._device.type == "cuda" else "gloo"
         self.plan(topology)
 
         self.traffic = Traffic()
-        self.peers: tuple[int, ...] = ()  # the ranks in the exchange in flight, including this one
-        self._write_backs: list[Callable[[], object]] = []  # Each copies one average of that exchange into place.
-        self._in_flight_traffic = Traffic()
+        self.is_timed = False  # Whether timing() is needed. All ranks must agree on it.
 
-        device = buffers[0].device
+        # The exchange in flight.
+        self.peers: tuple[int, ...] = ()  # its ranks, including this one
+        self._fragments: list[Fragment] = []
+        self._staged: list[Staged] = []  # one per fragment, or none if this rank has no peer
+        self._momentum: tuple[Moments, Tensor] | None = None
+        self._in_flight_traffic = Traffic()
+        self._instants: list[Instant] = []  # its start, the end of its handshake, and its end
+
         self._background: background.Background
         self._world_group: dist.ProcessGroup | None
-        if device.type == "cuda":
-            self._background = background.CudaStream(device, timeout_s)
+        if self._device.type == "cuda":
+            self._background = background.CudaStream(self._device, timeout_s)
             self._world_group = dist.group.WORLD
         else:
             # gloo matches calls by their order, so the thread cannot share a group with the rest of the program.
             self._background = background.Thread()
-            self._world_group = new_group(device, timeout_s)
+            self._world_group = new_group(self._device, timeout_s)
         close_at_end(self._close)
 
         self._process_groups = {
-            ranks: self._world_group if len(ranks) == topology.world_size else new_group(device, timeout_s, ranks)
+            ranks: new_group(self._device, timeout_s, ranks)
             for ranks in list_collectives(topology)
+            if len(ranks) < topology.world_size
         }
 
     def plan(self, topology: Topology) -> None:
-        """Use this topology from now on. Only its weights may differ from the previous one's."""
-        self._topology = topology
-        self._round_plans = [plan_group(topology, round_, dist.get_rank()) for round_ in range(topology.period)]
+        """Use this topology from now on, with a new codec. Only its weights and pairs may differ from the last one's.
 
-        uses_int8 = self._comm_dtype in (torch.int8, INT4)
-        self.code: ParameterCodec = ModuloInt8(topology, self._buffers) if uses_int8 else Cast(self._comm_dtype)
+        The codec assumes that all ranks hold the same parameters. If they do not, call restart() next.
+        """
+        require_sendable(topology, self.comm_dtype)
+        self.topology = topology
+        self._round_plans = [plan_group(topology, round_, self._rank) for round_ in range(topology.period)]
+
+        self.code: ParameterCodec = Cast()  # This frees the previous codec's state first.
+        self._momentum_codec: Codec = AbsmaxInt8()
+        self._orders: list[RoundOrder] = []
+        if not topology.has_peers:
+            return
+
+        if self.comm_dtype in (torch.int8, INT4):
+            self.code = ModuloInt8(topology, self.buffers, self._device)
+            self._orders = [RoundOrder(topology, len(buffer)) for buffer in self.buffers]
+        elif self.comm_dtype == INT1:
+            self.code = SignsWithFeedback(self._round_plans, self._rank, self.buffers, self._device)
+            self._momentum_codec = Signs(self._device)
+        else:
+            self.code = Cast(self.comm_dtype)
+
+    @property
+    def covers_all_parameters(self) -> bool:
+        """Whether the exchange in flight averages the whole of every buffer."""
+        return sum(len(self._view(fragment)) for fragment in self._fragments) == sum(map(len, self.buffers))
+
+    def state(self) -> CodecState:
+        """Return the codec's state for restore(). In int8, the exchange in flight must have been waited for."""
+        state = dict(self.code.past)
+        if self._orders:
+            state["next_rounds"] = [torch.tensor(order.next_rounds) for order in self._orders]
+        return state
+
+    def restore(self, state: CodecState, step: int, n_parts: int) -> None:
+        """Continue from a state that was saved while exchange number `step` was in flight."""
+        self.code.restart(self.buffers, {name: tensors for name, tensors in state.items() if name != "next_rounds"})
+
+        for index, order in enumerate(self._orders):
+            if "next_rounds" in state:
+                order.next_rounds[:] = state["next_rounds"][index].tolist()
+                continue
+
+            # Earlier versions never changed the number of fragments, so the rounds follow from the last steps.
+            order.next_rounds.fill(order.ANY)
+            for earlier_step in range(max(1, step - n_parts), step):
+                fragment_index, round_ = choose_part(earlier_step, n_parts)
+                order.advance(self.topology.slice_of(fragment_index, n_parts, len(self.buffers[index])), round_)
+
+    def restart(self, common: Sequence[Tensor]) -> None:
+        """Forget all earlier exchanges. `common` are buffers close to the parameters, and the same on all ranks."""
+        self.code.restart(common)
+        for order in self._orders:
+            order.next_rounds.fill(order.ANY)
 
     def connect(self, round_: int) -> None:
         """Open the connections of a round by exchanging a few zeros."""
         group = self._round_plans[round_]
         self.peers = group.ranks
-        zeros = self._buffers[0].new_zeros(len(group.shard_owners) * BLOCK)
-        self._background.run(partial(self._average, group, zeros, out=zeros.clone(), codec=Cast()))
+        zeros = torch.zeros(len(group.shard_owners) * BLOCK, device=self._device)
+
+        def exchange_zeros() -> None:
+            pipeline = Pipeline(CHUNKS_IN_FLIGHT[self._backend])
+            self._average(self._expect(group, Cast(), zeros, out=zeros.clone()), None, pipeline)
+            pipeline.drain()
+
+        self._background.run(exchange_zeros)
         self.drop()
 
     @torch.no_grad()
@@ -128,32 +219,32 @@ class Exchange:
 
         `repeats` means that the run resumes from a checkpoint that had this exchange in flight.
         """
-        if self._world_group is None and dist.get_world_size() > 1:
+        if self._world_group is None and self.topology.world_size > 1:
             raise RuntimeError(CLOSED)
 
-        # The parameters and the momentum go through their fragments at different speeds, so their rounds may differ.
-        period = self._topology.period
+        period = self.topology.period
         fragment_index, round_ = choose_part(step, n_parts)
-        momentum_round = round_ if moments is None else moments.next_round(step, n_parts, period)
         group = self._round_plans[round_ % period]
-        momentum_group = self._round_plans[momentum_round % period]
+        self._fragments = self._choose_fragments(fragment_index, n_parts, round_ % period)
+
+        # A rank without a peer in this round has nothing to send, but int8 must record the round.
+        values = []
+        if group.kind != "stay" or isinstance(self.code, ModuloInt8):
+            values = [self._view(fragment).to(self._device) for fragment in self._fragments]
+
+        # The parameters and the momentum go through their fragments at different speeds, so their rounds may differ.
+        momentum_group = group
+        if moments is not None:
+            momentum_group = self._round_plans[moments.next_round(step, n_parts, period) % period]
+            self._read_momentum(moments, momentum_group)
 
         if moments is not None and moments.exact:
-            self.peers = tuple(range(self._topology.world_size))
+            self.peers = tuple(range(self.topology.world_size))
         else:
             peers = {*group.ranks, *group.shard_owners, *momentum_group.ranks, *momentum_group.shard_owners}
             self.peers = tuple(sorted(peers))
 
-        @torch.no_grad()  # The grad mode is thread-local.
-        def exchange() -> None:
-            with record_function(f"gossip.{group.kind}"):
-                if moments is not None:
-                    self._exchange_momentum(momentum_group, moments)
-                for buffer_index, buffer in enumerate(self._buffers):
-                    fragment = self._topology.slice_of(fragment_index, n_parts, len(buffer))
-                    self._exchange_fragment(group, buffer_index, fragment, repeats=repeats)
-
-        self._background.run(exchange)
+        self._background.run(partial(self._exchange, group, values, momentum_group, repeats=repeats))
 
     def wait(self) -> float:
         """Wait for the averages, and raise the exchange's error. Return the seconds for which compute stood still."""
@@ -163,18 +254,59 @@ class Exchange:
         return stall_s
 
     @torch.no_grad()
-    def finish_(self) -> None:
-        """Wait for the exchange in flight, if there is one, and overwrite its fragments with their averages."""
+    def finish_(self, combine: Combine | None = None) -> None:
+        """Wait for the exchange in flight, if there is one, and overwrite its fragments with their averages.
+
+        With `combine`, a fragment x with the average Wx becomes combine(x, Wx) instead.
+        """
         self.traffic.wait_s += self.wait()
-        for write_back in self._write_backs:
-            write_back()
+
+        if self._momentum is not None:
+            moments, average = self._momentum
+            moments.write_(average)
+
+        for index, fragment in enumerate(self._fragments):
+            x = self._view(fragment)
+            average = self.code.commit(self._staged[index], fragment) if self._staged else x
+            if combine is not None:
+                average = combine(x, average.to(x.device, copy=True))  # The codec may still need the original.
+            if average is not x:
+                x.copy_(average)
+            if self._orders:
+                self._orders[fragment.buffer_index].advance(fragment.span, fragment.round_)
         self.drop()
 
     def drop(self) -> None:
         """Wait for the exchange in flight, if there is one, and discard its averages."""
         self.wait()
         self.peers = ()
-        self._write_backs = []
+        self._fragments = []
+        self._staged = []
+        self._momentum = None
+
+    def timing(self) -> Timing:
+        """Return how long the last exchange took. It must have been started with is_timed, and waited for."""
+        started, handshake_ended, ended = self._instants
+        return Timing(handshake_ended.seconds_since(started), ended.seconds_since(handshake_ended))
+
+    def _choose_fragments(self, fragment_index: int, n_parts: int, round_: int) -> list[Fragment]:
+        """Return one fragment of each buffer. In int8 it may be in pieces for a while after n_parts has changed."""
+        fragments = []
+        for buffer_index, buffer in enumerate(self.buffers):
+            span = self.topology.slice_of(fragment_index, n_parts, len(buffer))
+            spans = self._orders[buffer_index].due(span, round_) if self._orders else [span]
+            fragments += [Fragment(buffer_index, span, round_) for span in spans if span.stop > span.start]
+        return fragments
+
+    def _read_momentum(self, moments: Moments, group: Group) -> None:
+        has_peers = self.topology.world_size > 1 if moments.exact else group.kind != "stay"
+        if has_peers:
+            moments.alignment = SIGN_GROUP if self.comm_dtype == INT1 else 1
+            values = pad_to_multiple(moments.read(), len(group.shard_owners) * BLOCK)
+            self._momentum = (moments, values.to(self._device))
+
+    def _view(self, fragment: Fragment) -> Tensor:
+        return self.buffers[fragment.buffer_index][fragment.span]
 
     def _close(self) -> None:
         """Release the process groups once the exchange in flight has ended. Its averages stay available."""
@@ -183,171 +315,194 @@ class Exchange:
         self._world_group = None
         self._process_groups = {}
 
-    # Everything below runs in the background.
+    # Everything below runs in the background. It calls the process groups directly, not through torch.distributed,
+    # because a script may end with destroy_process_group() while the peers still need this rank's messages.
 
-    def _exchange_fragment(self, group: Group, buffer_index: int, fragment: slice, *, repeats: bool) -> None:
-        x = self._buffers[buffer_index][fragment]
-        codec = self.code
+    @torch.no_grad()  # The grad mode is thread-local.
+    def _exchange(self, group: Group, values: list[Tensor], momentum_group: Group, *, repeats: bool) -> None:
+        with record_function(f"gossip.{group.kind}"):
+            started = Instant(self._device) if self.is_timed else None
+            pipeline = Pipeline(CHUNKS_IN_FLIGHT[self._backend])
+            for x, fragment in zip(values, self._fragments, strict=False):
+                self._staged.append(self.code.stage(x, fragment, self._chunk_size(x), repeats=repeats))
 
-        # A rank without a peer in this round has nothing to do, unless its codec must record the round.
-        if len(x) == 0 or (group.kind == "stay" and not codec.is_stateful):
-            return
+            # Send the handshake, and post all other receives behind it.
+            handshake = self._shake_hands(group)
+            pipeline.add(handshake.wait)
+            momentum = self._expect_momentum(momentum_group)
+            transfers = [self._expect(group, self.code, staged.x, staged.out) for staged in self._staged]
 
-        # For int8, agree with the peers on a scale per block. Other codecs only allocate the output here.
-        compare = partial(self._compare_bounds, group)
-        average, scales = codec.agree(x, buffer_index, fragment, self._chunk_size(len(x)), compare, repeats=repeats)
-        self._average(group, x, out=average, codec=codec, scales=scales)
-        self._write_backs.append(partial(x.copy_, average))
+            # The momentum goes first, because int8 can encode the parameters only when the handshake has arrived.
+            if momentum is not None:
+                self._average(momentum, None, pipeline)
+            for transfer, side_info in zip(transfers, self._side_info(group, handshake), strict=True):
+                self._average(transfer, side_info, pipeline)
+            pipeline.drain()
 
-    def _exchange_momentum(self, group: Group, moments: Moments) -> None:
-        if group.kind == "stay" and not moments.exact:
-            return
+            if started is not None and handshake.ended is not None:
+                self._instants = [started, handshake.ended, Instant(self._device)]
 
-        x = moments.read()  # a copy
-        x = pad(x, (0, -len(x) % (len(group.shard_owners) * BLOCK)))
-        if moments.exact:
-            self._all_reduce(x, self._topology.weight_of(dist.get_rank()), self._world_group, out=x)
+    def _shake_hands(self, group: Group) -> Handshake:
+        """Start exchanging int8's bounds, or else a single zero if the latency is needed."""
+        if isinstance(self.code, ModuloInt8) and self._fragments:
+            local = torch.cat([self.code.bounds(fragment) for fragment in self._fragments])
         else:
-            self._average(group, x, out=x, codec=AbsmaxInt8())
-        self._write_backs.append(partial(moments.write_, x))
+            local = torch.zeros(1, device=self._device)
+            if not self.is_timed:
+                return Handshake(local, swaps=[])
 
-    def _average(self, group: Group, x: Tensor, *, out: Tensor, codec: Codec, scales: Tensor | None = None) -> None:
-        """Write the weighted mean of x over the group to `out`. Each rank of a node or island averages one shard."""
+        # Ranks that sum without quantizing use the largest bounds among them.
+        if group.kind in ("two_nodes", "all_reduce"):
+            ranks = group.shard_owners if group.kind == "two_nodes" else group.ranks
+            wait_for_all([self._process_group(ranks).allreduce(local, dist.ReduceOp.MAX)])
+            self._in_flight_traffic.count_all_reduce(local.nbytes, len(ranks))
+
+        # In a directed round, the scales of both directions are needed. In a pair, they are the same.
+        swaps = []
+        if group.send_to is not None and group.receive_from is not None:
+            allocate = partial(torch.empty_like, local)
+            swaps.append(self._swap(allocate, to=group.receive_from, source=group.send_to))
+            if group.send_to != group.receive_from:
+                swaps.append(self._swap(allocate, to=group.send_to, source=group.receive_from))
+
+        for swap in swaps:
+            swap.send(local)
+            self._in_flight_traffic.sent_bytes += local.nbytes
+        return Handshake(local, swaps)
+
+    def _side_info(self, group: Group, handshake: Handshake) -> list[Tensor | None]:
+        """Return the side information for this rank's shard of each staged fragment."""
+        if not isinstance(self.code, ModuloInt8) or not self._fragments:
+            return [staged.side_info for staged in self._staged]
+
+        handshake.wait()
+        n_blocks = [len(staged.x) // BLOCK for staged in self._staged]
+        bounds_by_fragment = torch.stack(handshake.values).split(n_blocks, dim=1)
+
+        side_info = []
+        for fragment, bounds in zip(self._fragments, bounds_by_fragment, strict=True):
+            scales = self.code.agree_on_scales(fragment, bounds.unbind())
+            if scales is not None:
+                scales = scales.view(len(scales), len(group.shard_owners), -1)[:, self._shard_index(group)]
+            side_info.append(scales)
+        return side_info
+
+    def _expect_momentum(self, group: Group) -> Transfer | None:
+        if self._momentum is None:
+            return None
+
+        moments, x = self._momentum
+        if moments.exact:
+            everyone = tuple(range(self.topology.world_size))
+            group = Group("all_reduce", everyone, shard_owners=(self._rank,), ours=self.topology.weight_of(self._rank))
+        return self._expect(group, self._momentum_codec, x, out=x)
+
+    def _expect(self, group: Group, codec: Codec, x: Tensor, out: Tensor) -> Transfer:
+        """Prepare to write the weighted mean of x over the group to `out`, by posting the receives."""
+        n_shards = len(group.shard_owners)
+        transfer = Transfer(group, codec, x.view(n_shards, -1), out.view(n_shards, -1), swaps=deque())
+        if group.send_to is None or group.receive_from is None:
+            return transfer
+
+        def allocate(out_chunk: Tensor) -> Tensor:
+            # Save memory by receiving straight into the output, if it has the right dtype and is not in use.
+            message = codec.empty_message(out_chunk)
+            receives_in_place = message.dtype == out.dtype and group.kind == "pair"
+            return out_chunk if receives_in_place else message
+
+        shard = transfer.out[self._shard_index(group)]
+        for chunk in self._split_into_chunks(shard):
+            swap = self._swap(partial(allocate, shard[chunk]), to=group.send_to, source=group.receive_from)
+            transfer.swaps.append(swap)
+        return transfer
+
+    def _average(self, transfer: Transfer, side_info: Tensor | None, pipeline: Pipeline) -> None:
+        """Start a transfer, which draining the pipeline completes. Each rank of a node or island averages one shard."""
+        group, _, x, out, _ = transfer
         if group.kind == "stay":
             out.copy_(x)
-            return
+        elif group.kind == "all_reduce":
+            shard = out[self._shard_index(group)]
+            torch.mul(x[self._shard_index(group)], group.ours / len(group.ranks), out=shard)
+            wait_for_all([self._process_group(group.ranks).allreduce(shard)])
+            self._in_flight_traffic.count_all_reduce(shard.nbytes, len(group.ranks))
+            self._share(group, out, pipeline)
+        else:
+            self._average_with_peer(transfer, side_info, pipeline)
 
-        n_shards = len(group.shard_owners)
-        local = group.shard_owners.index(dist.get_rank())
-        x_shards = x.view(n_shards, -1)
-        out_shards = out.view(n_shards, -1)
-        chunks = self._split_into_chunks(x_shards.shape[1])
-        if scales is not None:
-            scales = scales.view(len(scales), n_shards, -1)[:, local]  # (peers, blocks of the local shard)
+    def _average_with_peer(self, transfer: Transfer, side_info: Tensor | None, pipeline: Pipeline) -> None:
+        """Average this rank's shard with the peer's, chunk by chunk."""
+        group, codec, x, out, swaps = transfer
+        local = self._shard_index(group)
+        chunks = self._split_into_chunks(x[local])
 
         # Between nodes, first sum each shard over the node. Later chunks are summed while earlier ones are being sent.
         node_sums = []
         if group.kind == "two_nodes":
-            torch.mul(x_shards, group.ours, out=out_shards)
-            node_sums = [self._for_each_shard(dist.reduce, group, out_shards[:, chunk]) for chunk in chunks]
-            x_shards = out_shards
+            x = torch.mul(x, group.ours, out=out)
+            node_sums = [self._for_each_shard(dist.ProcessGroup.reduce, group, x[:, chunk]) for chunk in chunks]
 
-        # As soon as a chunk is averaged, broadcast it to the other ranks of the node or island.
-        broadcasts: list[dist.Work] = []
+        def finish(chunk: slice, swap: Swap, sent: Tensor, chunk_info: Tensor | None) -> None:
+            received = swap.wait()
+            codec.average(x[local, chunk], sent, received, chunk_info, group.theirs, out=out[local, chunk])
+            self._share(group, out[:, chunk], pipeline)
 
-        def share(chunk: slice) -> None:
-            if n_shards > 1:
-                broadcasts.extend(self._for_each_shard(dist.broadcast, group, out_shards[:, chunk]))
-
-        if group.kind == "all_reduce":
-            self._all_reduce(x_shards[local], group.ours, self._process_groups[group.ranks], out=out_shards[local])
-            for chunk in chunks:
-                share(chunk)
-        else:
-            self._average_with_peer(
-                group,
-                x_shards[local],
-                out=out_shards[local],
-                codec=codec,
-                scales=scales,
-                node_sums=node_sums,
-                on_averaged=share,
-            )
-        _wait(broadcasts)
-
-    def _average_with_peer(
-        self,
-        group: Group,
-        x: Tensor,
-        *,
-        out: Tensor,
-        codec: Codec,
-        scales: Tensor | None,
-        node_sums: list[list[dist.Work]],
-        on_averaged: Callable[[slice], None],
-    ) -> None:
-        """Average the shard x with the peer's, as a pipeline of chunks.
-
-        If node_sums is not empty, x is still being summed over this node, and node_sums has one entry per chunk.
-        """
-
-        def post(index: int, span: slice) -> PendingChunk:
+        for index, chunk in enumerate(chunks):
             if node_sums:
-                _wait(node_sums[index])
-                x[span].mul_(1 / len(group.shard_owners))
+                wait_for_all(node_sums[index])
+                x[local, chunk].mul_(1 / len(group.shard_owners))
 
-            chunk_scales = None if scales is None else scales[:, span.start // BLOCK : span.stop // BLOCK]
-            sent = codec.encode(x[span], chunk_scales)
+            chunk_info = None if side_info is None else side_info[:, chunk.start // BLOCK : chunk.stop // BLOCK]
+            sent = codec.encode(x[local, chunk], chunk_info)
+            swap = swaps.popleft()  # Nothing else may refer to it, so that its message is freed when it is finished.
+            swap.send(sent)
             self._in_flight_traffic.sent_bytes += sent.nbytes
+            pipeline.add(partial(finish, chunk, swap, sent, chunk_info))
 
-            # Save memory by receiving straight into the output, if it has the right dtype and is not in use.
-            receives_in_place = sent.dtype == x.dtype and not node_sums
-            received = out[span] if receives_in_place else torch.empty_like(sent)
+    def _share(self, group: Group, shards: Tensor, pipeline: Pipeline) -> None:
+        """Start broadcasting each averaged shard to the other ranks of the node or island."""
+        if len(shards) > 1:
+            pipeline.wait_at_end(self._for_each_shard(dist.ProcessGroup.broadcast, group, shards))
 
-            # Post the receive first: under gloo it tells the peer to send, so it must not queue behind our own data.
-            receive = dist.P2POp(dist.irecv, received, group.receive_from, self._world_group)
-            send = dist.P2POp(dist.isend, sent, group.send_to, self._world_group)
-            return PendingChunk(span, sent, received, chunk_scales, dist.batch_isend_irecv([receive, send]))
-
-        def finish(chunk: PendingChunk) -> None:
-            _wait(chunk.works)
-            peer_weight = group.theirs
-            codec.average(x[chunk.span], chunk.sent, chunk.received, chunk.scales, peer_weight, out=out[chunk.span])
-            on_averaged(chunk.span)
-
-        pending: deque[PendingChunk] = deque()
-        for index, span in enumerate(self._split_into_chunks(len(x))):
-            pending.append(post(index, span))
-            if len(pending) == CHUNKS_IN_FLIGHT:
-                finish(pending.popleft())
-        while pending:
-            finish(pending.popleft())
-
-    def _compare_bounds(self, group: Group, bounds: Tensor) -> list[Tensor]:
-        """Exchange the bounds on how much each block has changed, from which int8 derives its scales.
-
-        Return their maximum over the ranks that sum without quantizing, followed by the bounds of each peer.
-        """
-        if group.kind in ("two_nodes", "all_reduce"):
-            ranks = group.shard_owners if group.kind == "two_nodes" else group.ranks
-            dist.all_reduce(bounds, dist.ReduceOp.MAX, group=self._process_groups[ranks])
-            self._in_flight_traffic.count_all_reduce(bounds.nbytes, len(ranks))
-
-        peers = [rank for rank in (group.send_to, group.receive_from) if rank is not None]
-        peer_bounds = {rank: torch.empty_like(bounds) for rank in peers}  # In a pair both are the same rank.
-        if peer_bounds:
-            receives = [dist.P2POp(dist.irecv, peer_bounds[rank], rank, self._world_group) for rank in peer_bounds]
-            sends = [dist.P2POp(dist.isend, bounds, rank, self._world_group) for rank in peer_bounds]
-            _wait(dist.batch_isend_irecv([*receives, *sends]))
-            self._in_flight_traffic.sent_bytes += len(sends) * bounds.nbytes
-        return [bounds, *peer_bounds.values()]
-
-    def _all_reduce(self, x: Tensor, weight: float, process_group: dist.ProcessGroup | None, *, out: Tensor) -> None:
-        n_ranks = dist.get_world_size(process_group)
-        torch.mul(x, weight / n_ranks, out=out)
-        dist.all_reduce(out, group=process_group)
-        self._in_flight_traffic.count_all_reduce(out.nbytes, n_ranks)
-
-    def _for_each_shard(self, collective: Callable[..., object], group: Group, shards: Tensor) -> list[dist.Work]:
+    def _for_each_shard(self, collective: Callable[..., dist.Work], group: Group, shards: Tensor) -> list[dist.Work]:
         """Start a reduce of each shard to its owner, or a broadcast from its owner.
 
         reduce_scatter and all_gather would do the same, but take 4 and 8 times as long under gloo.
         """
-        process_group = self._process_groups[group.shard_owners]
-        works = [
-            collective(shard, owner, group=process_group, async_op=True)
-            for owner, shard in zip(group.shard_owners, shards, strict=True)
-        ]
+        process_group = self._process_group(group.shard_owners)
         self._in_flight_traffic.sent_bytes += (len(shards) - 1) * shards[0].nbytes
-        return cast(list[dist.Work], works)
+        return [collective(process_group, shard, owner) for owner, shard in enumerate(shards)]
 
-    def _chunk_size(self, numel: int) -> int:
-        n_blocks = math.ceil(numel * MIN_CHUNK_FRACTION[self._backend] / BLOCK)
+    def _swap(self, allocate: Callable[[], Tensor], *, to: int, source: int) -> Swap:
+        assert self._world_group is not None
+        return Swap(allocate, self._world_group, to=to, source=source, uses_nccl=self._backend == "nccl")
+
+    def _process_group(self, ranks: tuple[int, ...]) -> dist.ProcessGroup:
+        process_group = self._world_group if len(ranks) == self.topology.world_size else self._process_groups[ranks]
+        assert process_group is not None
+        return process_group
+
+    def _shard_index(self, group: Group) -> int:
+        return group.shard_owners.index(self._rank)
+
+    def _chunk_size(self, x: Tensor) -> int:
+        n_blocks = math.ceil(len(x) * MIN_CHUNK_FRACTION[self._backend] / BLOCK)
         return max(MIN_CHUNK_NUMEL[self._backend], n_blocks * BLOCK)
 
-    def _split_into_chunks(self, numel: int) -> list[slice]:
-        size = self._chunk_size(numel)
-        return [slice(start, start + size) for start in range(0, numel, size)]
+    def _split_into_chunks(self, x: Tensor) -> list[slice]:
+        size = self._chunk_size(x)
+        return [slice(start, start + size) for start in range(0, len(x), size)]
+
+
+def require_sendable(topology: Topology, comm_dtype: torch.dtype | None) -> None:
+    """Raise a ValueError unless the topology can be averaged in comm_dtype."""
+    if comm_dtype is not None and topology.name == "complete":
+        # Rounding inside an all-reduce would move the mean in every step, by as much as an update does.
+        raise ValueError(f'topology "complete" cannot send {comm_dtype}: use "exp" or "ring", or send float32')
+    if comm_dtype in (torch.int8, INT4):
+        plan_modulo(topology)
+    if comm_dtype == INT1 and not topology.is_symmetric:
+        raise ValueError(f'int1 needs pairs, but topology "{topology.name}" is directed: use make_symmetric(topology)')
 
 
 def list_collectives(topology: Topology) -> list[tuple[int, ...]]:
@@ -361,9 +516,3 @@ def list_collectives(topology: Topology) -> list[tuple[int, ...]]:
             if group.kind == "all_reduce":
                 rank_sets.add(group.ranks)
     return sorted(rank_sets)
-
-
-def _wait(works: list[dist.Work]) -> None:
-    with as_network_error():
-        for work in works:
-            work.wait()  # Exactly once: waiting twice for a gloo send or receive hangs.

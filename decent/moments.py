@@ -1,9 +1,11 @@
 """An optimizer's momentum (its first moments), of which a fragment is exchanged in every step."""
 
+import math
 from collections.abc import Callable
 
 import torch
 from torch import Tensor
+from torch.nn.functional import pad
 
 from decent.topology import choose_part, count_moment_parts
 
@@ -19,6 +21,7 @@ class Moments:
 
     def __init__(self, tensors: Callable[[], list[Tensor]], every: int, then: AfterChange, exact: bool) -> None:
         self.exact = exact
+        self.alignment = 1  # Each tensor's piece of a fragment starts at a multiple of this, and is padded to one.
         self._tensors = tensors
         self._every = every
         self._after_change = then
@@ -37,17 +40,33 @@ class Moments:
 
     def read(self) -> Tensor:
         """Return a 1-D copy of the current fragment of all tensors."""
-        values = torch.cat([self._fragment_of(tensor) for tensor in self._tensors()])
+        pieces = [self._fragment_of(tensor) for tensor in self._tensors()]
+        values = torch.cat([pad_to_multiple(piece, self.alignment) for piece in pieces])
         return values.bfloat16() if self.exact else values
 
     def write_(self, mean: Tensor) -> None:
-        """Overwrite the current fragment with `mean`, which has the layout of read() and may be padded."""
-        fragments = [self._fragment_of(tensor) for tensor in self._tensors()]
-        sizes = [len(fragment) for fragment in fragments]
-        for fragment, values in zip(fragments, mean[: sum(sizes)].split(sizes), strict=True):
-            fragment.copy_(values)
+        """Overwrite the current fragment with `mean`, which has the layout of read() and may be longer."""
+        pieces = [self._fragment_of(tensor) for tensor in self._tensors()]
+        mean = mean.to(pieces[0].device)
+
+        start = 0
+        for piece in pieces:
+            piece.copy_(mean[start : start + len(piece)])
+            start += len(piece) + -len(piece) % self.alignment
 
         self._after_change(self._fragment_of)
 
     def _fragment_of(self, tensor: Tensor) -> Tensor:
-        return tensor.view(-1).tensor_split(self._n_fragments)[self._fragment_index]
+        # As in torch.tensor_split, the first fragments get the remainder.
+        n_units = math.ceil(tensor.numel() / self.alignment)
+        size, remainder = divmod(n_units, self._n_fragments)
+        index = self._fragment_index
+        start = index * size + min(index, remainder)
+        stop = start + size + (index < remainder)
+        return tensor.view(-1)[start * self.alignment : stop * self.alignment]
+
+
+def pad_to_multiple(x: Tensor, multiple: int) -> Tensor:
+    """Return a 1-D tensor with as many zeros appended as make its length a multiple. If none are needed, return x."""
+    n_zeros = -len(x) % multiple
+    return pad(x, (0, n_zeros)) if n_zeros else x

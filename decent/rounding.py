@@ -14,7 +14,7 @@ from torch.nn.functional import pad
 
 from decent.codes import AbsmaxInt8
 from decent.modulo import REACH, factor_mixing_matrix, on_grid, plan_modulo
-from decent.topology import BLOCK, Group, Topology, choose_part, count_moment_parts, plan_group
+from decent.topology import BLOCK, SIGN_GROUP, Group, Topology, choose_part, count_moment_parts, plan_group
 
 
 class Rounding:
@@ -68,6 +68,33 @@ class Rounding:
         return scales
 
 
+class SignRounding:
+    """Averages parameters X, (n, d), in int1. Every worker has a whole reference R for each round: see signs.py."""
+
+    def __init__(self, topology: Topology, x: Tensor) -> None:
+        self._topology = topology
+        self.references = [x.float().half() for _ in range(topology.period)]
+
+    def average(self, x: Tensor, place: slice, round_: int) -> Tensor:
+        """Return the quantized average of the fragment x = X[:, place] in a round."""
+        a, b = _factors(self._topology, round_, like=x)
+        reference = self.references[round_ % self._topology.period][:, place]
+        y = a @ x
+        q = _signs(y - reference)
+
+        # The reference moves by B Q, with weights of 8 bits.
+        mean = (b * 256).round() / 256 @ q
+        reference.copy_(mean.float() + reference)
+        return y + b @ q - q
+
+
+def _signs(d: Tensor) -> Tensor:
+    """Return Q(d) = sign(d) mean|d|, with one mean per group of columns."""
+    groups = d.unflatten(1, (-1, SIGN_GROUP))
+    scales = groups.abs().mean(2, keepdim=True).bfloat16().to(d.dtype)
+    return torch.where(groups > 0, scales, -scales).flatten(1)
+
+
 def _collective_ranks(group: Group, rank: int) -> list[int]:
     """Return the ranks that `rank` averages with by a collective, including itself."""
     if group.kind == "two_nodes":
@@ -84,30 +111,39 @@ def _factors(topology: Topology, round_: int, like: Tensor) -> tuple[Tensor, Ten
 
 
 @torch.no_grad()
-def mix_moments_(workers: Sequence[Sequence[Tensor]], topology: Topology, step: int, every: int, n_parts: int) -> None:
+def mix_moments_(
+    workers: Sequence[Sequence[Tensor]], topology: Topology, step: int, every: int, n_parts: int, *, signs: bool = False
+) -> None:
     """Average the fragment of the momentum that a step sends, as DecentDP does with its neighbors.
 
     Args:
         workers: The momentum tensors of each worker.
         every: The value of train.average_moments_every.
         n_parts: The number of fragments of the parameters.
+        signs: Whether the run is in int1. Otherwise the momentum is sent in int8.
     """
     n_fragments = count_moment_parts(every, n_parts, topology.period)
     index, round_ = choose_part(step, n_fragments)
 
-    # A worker's fragment consists of one slice of each of its tensors.
-    slices = [[tensor.view(-1).tensor_split(n_fragments)[index] for tensor in tensors] for tensors in workers]
-    x = torch.stack([torch.cat(worker_slices) for worker_slices in slices])
+    # A fragment consists of one slice of each tensor. In int1, the slices are made of whole groups of signs.
+    unit = SIGN_GROUP if signs else 1
+    stacked = [torch.stack(replicas).flatten(1) for replicas in zip(*workers, strict=True)]
+    padded = [pad(values, (0, -values.shape[1] % unit)) for values in stacked]
+    slices = [values.unflatten(1, (-1, unit)).tensor_split(n_fragments, dim=1)[index].flatten(1) for values in padded]
+    x = torch.cat(slices, dim=1)
     length = x.shape[1]
-    padding = -length % (BLOCK * topology.local_world_size)
 
-    codec = AbsmaxInt8()
     a, b = _factors(topology, round_, like=x)
-    y = a @ pad(x, (0, padding))
-    q = torch.stack([codec.decode(codec.encode(row)) for row in y]).to(y)
+    y = a @ pad(x, (0, -length % (BLOCK * topology.local_world_size)))
+    if signs:
+        q = _signs(y)
+    else:
+        codec = AbsmaxInt8()
+        q = torch.stack([codec.decode(codec.encode(row)) for row in y]).to(y)
     averages = (y + b @ q - q)[:, :length]
 
-    for worker_slices, average in zip(slices, averages, strict=True):
-        sizes = [len(view) for view in worker_slices]
-        for view, values in zip(worker_slices, average.split(sizes), strict=True):
-            view.copy_(values)
+    for view, average in zip(slices, averages.split([view.shape[1] for view in slices], dim=1), strict=True):
+        view.copy_(average)
+    for rank, tensors in enumerate(workers):
+        for tensor, values in zip(tensors, padded, strict=True):
+            tensor.view(-1).copy_(values[rank, : tensor.numel()])

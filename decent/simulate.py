@@ -10,10 +10,13 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import pad
 
-from decent.codes import count_parts
+from decent.codes import INT1, INT4, count_parts, parse_comm_dtype
 from decent.replica import ALIGNMENT
-from decent.rounding import Rounding
-from decent.topology import BLOCK, Topology, choose_part
+from decent.rounding import Rounding, SignRounding
+from decent.topology import BLOCK, RoundOrder, Topology, choose_part, make_symmetric
+
+Combine = Callable[[Tensor, Tensor], Tensor]
+GossipEvery = int | Callable[[int], int]
 
 
 def simulate(
@@ -24,18 +27,21 @@ def simulate(
     *,
     n_steps: int,
     grad_norm_clip: float = 0.0,
-    comm_dtype: torch.dtype | None = None,
-    gossip_every: int = 1,
+    comm_dtype: torch.dtype | str | None = None,
+    gossip_every: GossipEvery = 1,
+    combine: Combine | None = None,
 ) -> None:
     """Train one module per worker in place. The modules should start out equal, as they do under DecentDP.
 
     Args:
         backward: `backward(module, rank, step)` accumulates the worker's gradient for that step into `p.grad`.
         grad_norm_clip: The maximum norm of each worker's gradient. 0 disables clipping.
-        comm_dtype: As in DecentDP.
-        gossip_every: As in DecentDP.
+        comm_dtype: As in DecentDP, except for "auto".
+        gossip_every: As in DecentDP. In place of "auto", pass a function that returns the value for a step.
+        combine: A mixing rule like DecentDP.combine, which gets one worker's x and Wx.
     """
-    mix_ = mixing(stack_parameters(modules), topology, comm_dtype=comm_dtype, gossip_every=gossip_every)
+    xs = stack_parameters(modules)
+    mix_ = mixing(xs, topology, comm_dtype=comm_dtype, gossip_every=gossip_every, combine=combine)
 
     for step in range(n_steps):
         # Compute each worker's gradient at its own, unmixed parameters.
@@ -59,33 +65,55 @@ def simulate(
 
 
 def mixing(
-    xs: Sequence[Tensor], topology: Topology, comm_dtype: torch.dtype | None = None, gossip_every: int = 1
+    xs: Sequence[Tensor],
+    topology: Topology,
+    comm_dtype: torch.dtype | str | None = None,
+    gossip_every: GossipEvery = 1,
+    combine: Combine | None = None,
 ) -> Callable[[Sequence[Tensor], int], None]:
     """Return a function `mix_(xs, step)` that applies X <- W X to the fragment that the step sends.
 
     xs has one tensor per parameter, (n, *shape), with the values of all workers. They must be equal at this call.
     """
-    rounding = Rounding(topology, comm_dtype, _flatten(xs)) if comm_dtype else None
-    n_fragments = count_parts(gossip_every, comm_dtype)
+    dtype = parse_comm_dtype(comm_dtype)
+    if dtype == "auto":
+        raise ValueError('comm_dtype = "auto" depends on the network: simulate "int8" or "int1"')
+
+    initial = _flatten(xs)
+    rounding = None
+    if dtype == INT1:
+        topology = make_symmetric(topology)
+        rounding = SignRounding(topology, initial)
+    elif dtype is not None:
+        rounding = Rounding(topology, dtype, initial)
+    order = RoundOrder(topology, initial.shape[1]) if dtype in (torch.int8, INT4) else None
 
     @torch.no_grad()
     def mix_(xs: Sequence[Tensor], step: int) -> None:
         flat = _flatten(xs)
+        n_fragments = count_parts(gossip_every(step) if callable(gossip_every) else gossip_every, dtype)
         fragment, round_ = choose_part(step, n_fragments)
-        columns = topology.slice_of(fragment, n_fragments, flat.shape[1])
+        span = topology.slice_of(fragment, n_fragments, flat.shape[1])
 
-        if rounding:
-            flat[:, columns] = rounding.average(flat[:, columns], columns, round_)
-        else:
-            w = torch.from_numpy(topology.matrix(round_)).to(flat)
-            flat[:, columns] = w @ flat[:, columns]
+        for columns in [span] if order is None else order.due(span, round_):
+            x = flat[:, columns]
+            if rounding is None:
+                wx = torch.from_numpy(topology.matrix(round_)).to(flat) @ x
+            else:
+                wx = rounding.average(x, columns, round_)
+
+            if combine is not None:
+                wx = torch.stack([combine(x[rank], wx[rank].clone()) for rank in range(len(x))])
+            flat[:, columns] = wx
+            if order is not None:
+                order.advance(columns, round_)
         _unflatten_(xs, flat)
 
     return mix_
 
 
 def stack_parameters(modules: Sequence[nn.Module]) -> list[Tensor]:
-    """Return one float64 tensor per parameter, (n, *shape), with the values of all workers."""
+    """Return one float64 tensor per trainable parameter, (n, *shape), with the values of all workers."""
     return [torch.stack([p.detach().double() for p in replicas]) for replicas in _replicas(modules)]
 
 
@@ -106,8 +134,9 @@ def _average_gradients_within_islands_(modules: Sequence[nn.Module], island_size
 
 
 def _replicas(modules: Sequence[nn.Module]) -> list[tuple[nn.Parameter, ...]]:
-    """Return, for each parameter, its copies in all the modules."""
-    return list(zip(*(module.parameters() for module in modules), strict=True))
+    """Return, for each parameter that is not frozen, its copies in all the modules."""
+    all_replicas = zip(*(module.parameters() for module in modules), strict=True)
+    return [replicas for replicas in all_replicas if replicas[0].requires_grad]
 
 
 def _flatten(xs: Sequence[Tensor]) -> Tensor:

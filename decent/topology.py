@@ -20,7 +20,7 @@ This module only plans, and needs no torch. decent/exchange.py does the communic
 """
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property
 from typing import Literal
 
@@ -28,6 +28,7 @@ import numpy as np
 from numpy.typing import NDArray
 
 BLOCK = 1024  # The number of parameters that share an int8 scale. Fragments consist of whole blocks.
+SIGN_GROUP = 64  # The number of values that share an int1 scale.
 
 Shares = tuple[int, ...]  # The local batch size of each worker. An empty tuple means that they are equal.
 Round = tuple[tuple[int, ...], ...]  # Entry i holds the sorted ranks that worker i averages, including i itself.
@@ -106,6 +107,17 @@ class Topology:
                 f'topology "{self.name}" is disconnected: the parameters of rank {min(unreached)} never reach rank 0; '
                 "add rounds that connect them"
             )
+
+    @cached_property
+    def is_symmetric(self) -> bool:
+        """Whether every worker sends to the workers from which it receives."""
+        ranks = range(self.world_size)
+        return not any(_is_directed(self, round_, rank) for round_ in range(self.period) for rank in ranks)
+
+    @cached_property
+    def has_peers(self) -> bool:
+        """Whether anything is exchanged at all. A single worker or a single island has no peers."""
+        return any(len(group) > 1 for round_ in self.rounds for group in round_)
 
     @cached_property
     def smallest_part(self) -> int:
@@ -263,6 +275,28 @@ def build_topology(
     return Topology(name, world_size, local_world_size, tuple(rounds), island_size=island_size, shares=shares)
 
 
+def make_symmetric(topology: Topology) -> Topology:
+    """Return the topology with pairs in place of directed rounds, as int1 needs.
+
+    `exp` then pairs its workers as alternating-exp-ring pairs nodes. Raises a ValueError for other directed topologies.
+    """
+    if topology.is_symmetric:
+        return topology
+    if topology.name != "exp":
+        raise ValueError(
+            f'topology "{topology.name}" has workers that send to one peer and receive from another, which '
+            'comm_dtype "int1" cannot do: use "int8", or the topology "exp" or "ring"'
+        )
+
+    # If the number of islands is odd, add an imaginary one. Whoever is paired with it sits out the round.
+    n_islands = topology.world_size // topology.island_size
+    rounds: list[Round] = []
+    for pairs in _node_pairings(n_islands + n_islands % 2):
+        island_round = _make_round(n_islands, [pair for pair in pairs if n_islands not in pair])
+        rounds.append(_expand_islands(island_round, topology.island_size))
+    return replace(topology, rounds=tuple(rounds))
+
+
 def _default_topology(n_islands: int, n_nodes: int, shares: Shares) -> str:
     if n_nodes % 2 == 0:
         return "alternating-exp-ring"
@@ -303,6 +337,33 @@ def choose_part(step: int, n_parts: int) -> tuple[int, int]:
     """Return the fragment that a step sends, and the round that this fragment is in. See the table at the top."""
     n_cycles, fragment = divmod(step, n_parts)
     return fragment, n_cycles + fragment
+
+
+class RoundOrder:
+    """Makes every block of a buffer go through the rounds in order, even if the number of fragments changes.
+
+    The scales of int8 are proved only for that order. After a change, a fragment holds blocks that are at different
+    rounds. Those that are not due sit out until the fragment reaches their round, at most period - 1 times.
+    """
+
+    ANY = -1  # A block on which all workers agree may begin with any round.
+
+    def __init__(self, topology: Topology, size: int) -> None:
+        self._period = topology.period
+        self.next_rounds: NDArray[np.int16] = np.full(size // BLOCK, self.ANY, dtype=np.int16)
+
+    def due(self, span: slice, round_: int) -> list[slice]:
+        """Return the contiguous parts of a fragment that may be averaged in this round."""
+        next_rounds = self.next_rounds[span.start // BLOCK : span.stop // BLOCK]
+        is_due = (next_rounds == round_ % self._period) | (next_rounds == self.ANY)
+
+        edges = np.flatnonzero(np.diff(is_due, prepend=False, append=False))
+        starts_and_stops: list[list[int]] = (span.start + BLOCK * edges).reshape(-1, 2).tolist()
+        return [slice(start, stop) for start, stop in starts_and_stops]
+
+    def advance(self, span: slice, round_: int) -> None:
+        """Record that these parameters have been averaged in this round."""
+        self.next_rounds[span.start // BLOCK : span.stop // BLOCK] = (round_ + 1) % self._period
 
 
 def count_moment_parts(every: int, n_parts: int, period: int) -> int:

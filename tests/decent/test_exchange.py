@@ -11,6 +11,7 @@ from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
 from decent import background, build_topology, exchange
+from decent.codes import INT1
 
 NO_KERNEL = r"prim|profiler|empty|recv"  # NCCL fuses a receive and a send into one kernel.
 
@@ -33,21 +34,29 @@ class InlineThread:
         return 0.0
 
 
-@pytest.mark.parametrize(("name", "nodes", "local"), [("exp", 6, 1), ("alternating-exp-ring", 2, 4)])
-def test_exchange_of_the_largest_gpt2_fits_in_the_kernel_queue(monkeypatch, name, nodes, local):
+@pytest.mark.parametrize(
+    ("name", "nodes", "local", "comm_dtype"),
+    [("exp", 6, 1, torch.int8), ("alternating-exp-ring", 2, 4, torch.int8), ("alternating-exp-ring", 2, 4, INT1)],
+)
+def test_exchange_of_the_largest_gpt2_fits_in_the_kernel_queue(monkeypatch, name, nodes, local, comm_dtype):
     """The queue holds about 1,000 kernels. With more, the next forward pass would have to wait."""
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=nodes * local)
     monkeypatch.setattr(dist, "get_backend", lambda: "nccl")
     monkeypatch.setattr(background, "Thread", InlineThread)
     monkeypatch.setattr(exchange, "new_group", lambda device, timeout_s, ranks=None: dist.new_group(ranks))
+    counts = []
     try:
         with FakeTensorMode(), KernelCounter() as counter:
             x = torch.empty(1_558_000_000 // (nodes * local * exchange.BLOCK) * nodes * local * exchange.BLOCK)
-            gossip = exchange.Exchange(build_topology(name, nodes * local, local), [x], comm_dtype=torch.int8)
+            gossip = exchange.Exchange(build_topology(name, nodes * local, local), [x], comm_dtype=comm_dtype)
+            gossip._backend = "nccl"
             for step in range(len(gossip._round_plans)):
                 counter.n_kernels = 0
                 gossip.start(step)
                 gossip.drop()
-                assert 100 < counter.n_kernels < 900
+                counts.append(counter.n_kernels)
+        # Within a node, int1 is a plain all-reduce.
+        assert 100 < (max(counts) if comm_dtype == INT1 else min(counts))
+        assert max(counts) < 900
     finally:
         dist.destroy_process_group()

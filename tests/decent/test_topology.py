@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.modulo import factor_mixing_matrix
-from decent.topology import TOPOLOGIES, build_topology
+from decent.topology import BLOCK, TOPOLOGIES, RoundOrder, build_topology, choose_part, make_symmetric
 
 
 @st.composite
@@ -194,3 +194,51 @@ def test_topology_that_does_not_fit_is_refused(name, n, local, island_size, mess
 @pytest.mark.timeout(10)
 def test_a_thousand_workers_are_planned_in_seconds(name):
     assert len(build_topology(name, 1024, 4).group(5, 1000)) >= 2
+
+
+@given(st.integers(1, 40), st.integers(1, 3))
+def test_symmetric_exp_pairs_any_number_of_islands_and_mixes_within_two_periods(n_islands, island_size):
+    directed = build_topology("exp", n_islands * island_size, island_size, island_size)
+    topology = make_symmetric(directed)
+    assert topology.is_symmetric
+    assert topology.period <= directed.period
+    topology.require_connected()
+
+    leaders = slice(None, None, island_size)
+    distance = np.eye(n_islands) - 1 / n_islands
+    for round_ in range(2 * directed.period):
+        w = topology.matrix(round_)[leaders, leaders]
+        assert np.array_equal(w, w.T)
+        distance = w @ distance
+    assert np.linalg.norm(distance, 2) < (0.35 if n_islands == 5 else 0.14)  # The directed rounds reach 0.06.
+
+
+def test_other_directed_topologies_cannot_be_made_symmetric():
+    with pytest.raises(ValueError, match='topology "mine" has workers that send to one peer and receive from another'):
+        make_symmetric(replace(build_topology("exp", 3, 1), name="mine"))
+
+
+@given(st.sampled_from([2, 4, 8, 16]), st.lists(st.tuples(st.integers(1, 12), st.integers(1, 20)), min_size=1))
+def test_blocks_see_their_rounds_in_order_however_the_fragments_change(n, phases):
+    """Once the number of fragments stays, no block waits for longer than one period."""
+    topology = build_topology("exp", n, 1)
+    size = 16 * BLOCK
+    order = RoundOrder(topology, size)
+    last_k, _ = phases[-1]
+    schedule = [k for k, n_steps in phases for _ in range(n_steps)] + [last_k] * last_k * topology.period
+
+    rounds_by_block = [[] for _ in range(size // BLOCK)]
+    for step, k in enumerate([*schedule, *[last_k] * last_k], start=1):
+        fragment, round_ = choose_part(step, k)
+        span = topology.slice_of(fragment, k, size)
+        due = order.due(span, round_)
+        if step > len(schedule):
+            assert due == [span]
+
+        for part in due:
+            order.advance(part, round_)
+            for block in range(part.start // BLOCK, part.stop // BLOCK):
+                rounds_by_block[block].append(round_)
+
+    for rounds in rounds_by_block:
+        assert np.all((np.diff(rounds) - 1) % topology.period == 0)

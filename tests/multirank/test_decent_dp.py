@@ -9,6 +9,7 @@ from datetime import timedelta
 from itertools import product
 from pathlib import Path
 from typing import NamedTuple
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -16,7 +17,8 @@ import torch.distributed as dist
 from torch import nn
 
 from decent import AllReduceDP, DecentDP, PeerError, World, build_topology
-from decent.codes import INT4, count_parts
+from decent.codes import INT1, INT4, count_parts
+from decent.pipeline import Swap
 from decent.simulate import simulate, stack_parameters
 from optim import AccumAdamW
 from tests.multirank.workers import bytes_received, in_workers, run_workers
@@ -77,11 +79,16 @@ class Case(NamedTuple):
     dtype: torch.dtype = torch.float32
     shares: tuple[int, ...] = ()
     compile_wrapper: bool = False
+    changes_fragments: bool = False
+    has_own_rule: bool = False
 
     @property
     def n_steps(self):
         """Enough steps to send every fragment in every round. The topologies here have at most four rounds."""
-        return max(8, 2 + 4 * count_parts(self.gossip_every, self.comm_dtype))
+        return max(8, 2 + 4 * count_parts(self.gossip_every, self.comm_dtype)) + 10 * self.changes_fragments
+
+    def gossip_every_at(self, step):
+        return (self.gossip_every, 2, 5, 1, 4, 2)[step // 4 % 6] if self.changes_fragments else self.gossip_every
 
     @property
     def atol(self):
@@ -91,11 +98,21 @@ class Case(NamedTuple):
         backward(module, rank, step + (self.island_size > 1))  # In islands, every parameter needs a gradient.
 
 
+def damped(x, wx):
+    """A mixing rule that is not the identity even for a worker without a peer, and that overwrites its argument."""
+    return wx.mul_(0.7).add_(x, alpha=0.299)
+
+
+class Damped(DecentDP):
+    def combine(self, x, wx):
+        return damped(x, wx)
+
+
 def train(case):
     world = World.from_env()
     module = Net(seed=world.rank).to(world.device, case.dtype)  # DecentDP must synchronize these.
     options = {name: getattr(case, name) for name in ("comm_dtype", "gossip_every", "island_size", "shares")}
-    model = DecentDP(module, case.topology, **options)
+    model = (Damped if case.has_own_rule else DecentDP)(module, case.topology, **options)
     if case.compile_wrapper:
         model = torch.compile(model, backend="eager")
     optimizer = make_optimizer(case.optimizer, module)
@@ -116,6 +133,8 @@ def train(case):
         nn.utils.clip_grad_norm_(model.parameters(), CLIP)
         model.mix()
         optimizer.step()
+        if case.changes_fragments:
+            model.gossip_every = case.gossip_every_at(step + 1)
         model.exchange()
     observed["final"] = parameters_of(module)
     return observed
@@ -128,11 +147,12 @@ def cases_of(world):
     if world == (2, 2):
         cases += [Case("exp", "adamw"), Case("exp", compile_wrapper=True)]
 
-    formats = [(None, 3), (torch.bfloat16, 1), (torch.int8, 3), (INT4, 1)]
+    formats = [(None, 3), (torch.bfloat16, 1), (torch.int8, 3), (INT4, 1), (INT1, 3)]
     variants = [(name, comm_dtype, k, 1) for comm_dtype, k in formats for name in names if name != "complete"]
     island_variants = [("exp", None, 1), ("complete", None, 3), ("exp", torch.bfloat16, 1), ("exp", torch.int8, 3)]
+    island_variants.append(("exp", INT1, 3))
     if world == (8, 4):
-        island_variants += [("alternating-exp-ring", None, 1), ("alternating-exp-ring", torch.int8, 3)]
+        island_variants += [("alternating-exp-ring", *format_) for format_ in ((None, 1), (torch.int8, 3), (INT1, 1))]
     # The islands cover a node, half a node, several nodes, and the whole world.
     island_sizes = {(4, 4): (2, 4), (4, 2): (2,), (6, 3): (3,), (8, 2): (4,), (8, 4): (2,)}.get(world, ())
     shares = tuple(random.Random(str(world)).choices(range(1, 15), k=world[0]))
@@ -141,6 +161,14 @@ def cases_of(world):
     for name, comm_dtype, k, size in variants:
         # In float64, values near a rounding boundary round the same way as in the simulation.
         cases.append(Case(name, "accumadamw", comm_dtype, k, size, torch.float64, shares if k == 3 else ()))
+
+    if world in ((3, 3), (4, 2), (6, 1)):
+        name = "exp" if world == (6, 1) else names[-1]
+        for comm_dtype in (torch.int8, INT1):
+            cases.append(Case(name, "accumadamw", comm_dtype, 3, dtype=torch.float64, changes_fragments=True))
+    if world == (3, 3):
+        for comm_dtype in (None, torch.int8, INT1):
+            cases.append(Case("ring", "accumadamw", comm_dtype, 2, dtype=torch.float64, has_own_rule=True))
     return cases
 
 
@@ -165,7 +193,8 @@ def simulate_dense(world, case, device="cpu"):
         case.backward(module, rank, step)
 
     optimizers = [make_optimizer(case.optimizer, module) for module in modules]
-    options = {name: getattr(case, name) for name in ("n_steps", "comm_dtype", "gossip_every")}
+    options = {"n_steps": case.n_steps, "comm_dtype": case.comm_dtype, "gossip_every": case.gossip_every_at}
+    options["combine"] = damped if case.has_own_rule else None
     topology = build_topology(case.topology, *world, case.island_size, case.shares)
     simulate(modules, optimizers, topology, backward, grad_norm_clip=CLIP, **options)
     return {**observed, case.n_steps: stack_parameters(modules)}
@@ -238,6 +267,10 @@ MISUSE = [
     ("parameters were replaced", lambda model: [replace_parameters(model), mix_inside_averaged(model)]),
     ("parameters were replaced", lambda m: [replace_parameters(m), m.resume_exchange(m.in_flight())]),
     ("gossip_every = 0 must be at least 1", lambda model: DecentDP(model, "exp", gossip_every=0)),
+    ("gossip_every = 'Auto' must be an integer", lambda model: DecentDP(model, "exp", gossip_every="Auto")),
+    ("island_size = 1.5 must be an integer", lambda model: DecentDP(model, "exp", island_size=1.5)),
+    ("comm_dtype = 'int2' is not supported", lambda model: DecentDP(model, "exp", comm_dtype="int2")),
+    ("comm_dtype = torch.int32 is not supported", lambda model: DecentDP(model, "exp", comm_dtype=torch.int32)),
     ('topology "complete" cannot send torch.int8', lambda model: DecentDP(model, "complete", comm_dtype=torch.int8)),
 ]
 
@@ -263,6 +296,7 @@ def test_exchange_does_not_wait_for_the_peer():
         model.wait()
 
 
+@pytest.mark.linux
 @in_workers(4, 2)
 def test_initial_parameters_are_sent_only_if_they_differ():
     for size, differs in product((1, 2, "all"), (False, True)):  # size is the island size.
@@ -287,21 +321,69 @@ def memory_kib(name):
     return int(status.partition(f"{name}:")[2].split()[0])
 
 
+def copies_for_exchange(**options):
+    """Return the peak memory of some exchanges, in copies of the parameters."""
+    gc.collect()
+    module = nn.Linear(8192, 4096, bias=False)  # 128 MiB
+    baseline_kib = memory_kib("VmRSS")
+    model = DecentDP(module, "exp", **options)
+    Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
+    for _ in range(model.gossip_every + 1):
+        model.mix()
+        model.exchange()
+    model.wait()
+    return (memory_kib("VmHWM") - baseline_kib) * 1024 / module.weight.nbytes
+
+
+@pytest.mark.linux
 @in_workers(2)
-def test_exchange_needs_memory_for_one_fragment_or_a_full_copy_in_int8():
-    for comm_dtype, gossip_every, copies in ((None, 1, 1), (torch.bfloat16, 4, 0.25), (torch.int8, 4, 1)):
-        module = nn.Linear(8192, 4096, bias=False)  # 128 MiB
-        baseline_kib = memory_kib("VmRSS")
-        model = DecentDP(module, "exp", comm_dtype=comm_dtype, gossip_every=gossip_every)
-        Path("/proc/self/clear_refs").write_text("5")  # This resets the peak.
-        for _ in range(2 * gossip_every):
-            model.mix()
+def test_exchange_needs_memory_for_one_fragment_and_the_state_of_its_codec():
+    """The state is a full copy in int8, and half of one in int1, where the fragment's reference is copied too."""
+    for comm_dtype, k, copies in ((None, 1, 1), ("bfloat16", 4, 0.25), ("int8", 4, 1), ("int1", 4, 0.5 + 1.5 / 4)):
+        found = copies_for_exchange(comm_dtype=comm_dtype, gossip_every=k)
+        assert copies <= found < copies + 0.6, (comm_dtype, found)  # The rest does not grow with the model.
+
+
+@pytest.mark.linux
+@in_workers(1)
+def test_single_worker_needs_no_memory_for_an_exchange():
+    for comm_dtype in ("float32", "int8", "int1"):
+        assert copies_for_exchange(comm_dtype=comm_dtype) < 0.1
+
+
+@in_workers(4, 2)
+def test_island_keeps_one_int1_reference_per_round_among_its_workers():
+    module = nn.Linear(128, 128, bias=False)
+    references = DecentDP(module, "exp", comm_dtype="int1", island_size=2).in_flight()["past"]["references"]
+    assert [reference.nbytes for reference in references] == [module.weight.nbytes // 2 // 2]
+
+
+@in_workers(2)
+def test_exchange_waits_for_at_most_one_answer_before_it_has_sent_everything():
+    """All receives are posted before the first wait, so only int8's handshake adds to the one round trip of gloo."""
+    calls = []
+
+    def recording(name, method):
+        def record(*args, **kwargs):
+            calls.append(name)
+            return method(*args, **kwargs)
+
+        return record
+
+    methods = {name: recording(name, getattr(Swap, name)) for name in ("__init__", "send", "wait")}
+    for comm_dtype, n_early_waits in (("float32", 0), ("int1", 0), ("int8", 1)):
+        module = nn.Sequential(nn.Linear(999, 999), nn.Linear(99, 99).bfloat16())  # several chunks, two buffers
+        model = DecentDP(module, "exp", comm_dtype=comm_dtype)
+        model.average_also([torch.ones(5000)].copy, 1, exact=False)
+
+        calls.clear()
+        with patch.multiple(Swap, **methods):
             model.exchange()
-        model.wait()
-        found = (memory_kib("VmHWM") - baseline_kib) * 1024 / module.weight.nbytes
-        assert copies <= found < copies + 0.6, found  # Chunks in flight take 40 MiB, whatever the model's size.
-        del model, module
-        gc.collect()
+            model.mix()
+        last_send = len(calls) - calls[::-1].index("send")
+        assert calls.count("send") >= 6
+        assert calls[:last_send].count("wait") == n_early_waits
+        assert "__init__" not in calls[calls.index("wait") :]
 
 
 @pytest.mark.fault

@@ -1,29 +1,146 @@
-"""gossip_every = "auto": which value is chosen, and that setting this value explicitly reproduces the run."""
+"""The choices of gossip_every = "auto" and comm_dtype = "auto", and that making them explicit reproduces the run."""
 
 import copy
 from unittest.mock import patch
 
+import numpy as np
+import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
+from loguru import logger
 from torch import nn
 
-from decent import DecentDP, pace
-from decent.pace import smallest_every
+from decent import DecentDP, World, auto, build_topology, pace
+from decent.codes import INT1
+from decent.exchange import Exchange, Timing
+from decent.pace import WINDOW, Link, Sent, estimate, follow_link, smallest_every
 from tests.multirank.test_resumed_exchange import train
 from tests.multirank.workers import in_workers
 
+WHOLE_S = st.floats(1e-4, 10)
+COMPUTE_S = st.floats(1e-3, 10)
+LATENCY_S = st.floats(0, 0.5)
 
-@given(st.floats(1e-4, 10), st.floats(1e-3, 10), st.floats(0, 1e-2))
+
+def one_in(k):
+    return 1 / k
+
+
+def probe(whole_s, latency_s):
+    """Return the times that Pace would measure on an ideal link."""
+    times = []
+    for n_fragments in (1024, 256, 64, 16, 4, 1):
+        times.append((1 / n_fragments, latency_s + whole_s / n_fragments))
+        if times[-1][1] > 2 * times[0][1] + 0.2:
+            break
+    return times
+
+
+@given(WHOLE_S, COMPUTE_S, LATENCY_S)
 def test_auto_picks_the_largest_fragment_that_overlaps_with_compute(whole_s, compute_s, latency_s):
-    times = [(1 / n, latency_s + whole_s / n) for n in (1024, 256, 64, 16, 4, 1)]
-    # The measurement stops after the first transfer that takes more than 0.2 s.
-    times = times[: 1 + next((i for i, (_, seconds) in enumerate(times) if seconds > 0.2), 5)]
-    k = smallest_every(times, compute_s, lambda k: 1 / k)
+    times = probe(whole_s, latency_s)
+    k = smallest_every(times, compute_s, one_in)
     if whole_s / 1024 + latency_s < compute_s / 2:
         assert latency_s + whole_s / k <= compute_s * (1 + 1e-6)
         assert k == 1 or latency_s + whole_s / (k - 1) > 0.8 * compute_s
     assert smallest_every(times, compute_s, lambda k: 1 / k + 0.1) >= k  # The momentum is sent too.
+
+
+@given(WHOLE_S, COMPUTE_S, LATENCY_S)
+def test_latency_lengthens_the_step_a_little_and_never_stops_the_averaging(whole_s, compute_s, latency_s):
+    k = smallest_every(probe(whole_s, latency_s), compute_s, one_in)
+    unavoidable_s = max(compute_s, latency_s)
+    assert k == 1024 or latency_s + whole_s / k <= 1.21 * unavoidable_s
+    assert k <= 1 + 5.01 * whole_s / unavoidable_s
+
+
+@given(st.integers(1, 1024), WHOLE_S, COMPUTE_S, LATENCY_S, st.lists(st.floats(0.9, 1.1), min_size=5, max_size=5))
+def test_following_a_link_settles_and_then_ignores_noise(k, whole_s, compute_s, latency_s, noise):
+    link = Link(latency_s, whole_s)
+    for _ in range(6):
+        k = follow_link(k, link, compute_s, one_in)
+    assert k == follow_link(k, link, compute_s, one_in)
+    assert k == 1024 or latency_s + whole_s / k <= 1.24 * max(compute_s, latency_s)
+
+    best = follow_link(1, link, compute_s, one_in)
+    if best > 2:
+        assert {follow_link(best, Link(latency_s, factor * whole_s), compute_s, one_in) for factor in noise} == {best}
+
+
+@pytest.mark.parametrize("needs_bounds", [False, True])
+def test_estimate_finds_the_slowest_link_and_ignores_a_late_peer_and_a_hiccup(needs_bounds):
+    sent = [Sent(round_=step, fraction=0.1) for step in range(WINDOW)]
+    samples = np.tile([0.08, 0.1, 0.3], (4, WINDOW, 1))
+    samples[0, :, 0] += 1  # Rank 0 is always a second early.
+    samples[2:, ::2, 1] = 0.5  # Ranks 2 and 3, which are a pair in even rounds, have a slow link.
+    samples[:, 3] = 9
+    samples[1, :, 2] = 0.4
+
+    link, compute_s = estimate(samples, sent, build_topology("exp", 4, 1), needs_bounds=needs_bounds)
+    assert link == pytest.approx((0.12, 4.6) if needs_bounds else (0.08, 5))
+    assert compute_s == 0.4
+
+
+def linear():
+    torch.manual_seed(0)
+    return nn.Linear(103, 103, bias=False)
+
+
+def resumed_from(model, **options):
+    resumed = DecentDP(linear(), "exp", **options)
+    parameters, in_flight = copy.deepcopy((model.module.state_dict(), model.in_flight()))
+    resumed.module.load_state_dict(parameters)
+    resumed.resume_exchange(in_flight)
+    return resumed
+
+
+@in_workers(3)
+def test_all_ranks_follow_a_link_that_only_one_pair_sees_change():
+    messages = []
+    logger.add(messages.append)
+    rank = World.from_env().rank
+
+    for comm_dtype in ("int8", "int1"):
+        with patch.object(pace, "smallest_every", return_value=2):
+            model = DecentDP(linear(), "ring", comm_dtype=comm_dtype, gossip_every="auto")
+            train(model, 2)
+
+        history = []
+        for whole_s in [1.5] * 3 * WINDOW + [60] * 3 * WINDOW + [4] * 5 * WINDOW:
+            timing = Timing(0, whole_s / model.gossip_every if rank < 2 else 0)
+            with patch.object(Exchange, "timing", return_value=timing), patch.object(pace, "Instant") as instant:
+                instant.return_value.seconds_since.return_value = 1.0  # the compute time
+                if not history:
+                    model._tuner.forget()
+                train(model, model.step + 1)
+            history.append(model.gossip_every)
+
+        assert World.from_env().all_gather(history) == [history] * 3
+        assert (history[3 * WINDOW - 1], history[6 * WINDOW - 1], history[-1]) == (2, 67, 5)
+    assert any("changed from 2 to 67" in message for message in messages) == (rank == 0)
+    assert any("too thin for the workers to stay together" in message for message in messages) == (rank == 0)
+
+
+@in_workers(3)
+def test_auto_codec_follows_the_crossover_and_equals_the_explicit_choice():
+    """exp is directed on three workers, so int1 needs other rounds."""
+    limit = auto.MAX_INT8_FRAGMENTS
+    for gossip_every, int8_every, expected in (
+        ("auto", limit, (torch.int8, limit)),
+        ("auto", limit + 1, (INT1, 2)),
+        (3, 3, (torch.int8, 3)),
+        (3, 4, (INT1, 3)),
+    ):
+        with patch.object(pace, "smallest_every", side_effect=[int8_every, expected[1]]):
+            measured = DecentDP(linear(), "exp", comm_dtype="auto", gossip_every=gossip_every)
+            train(measured, 4)
+        assert (measured.comm_dtype, measured.gossip_every) == expected
+
+        fixed = DecentDP(linear(), "exp", comm_dtype=expected[0], gossip_every=expected[1])
+        resumed = resumed_from(measured, comm_dtype="auto", gossip_every=gossip_every)
+        end, *others = [train(model, 9) for model in (measured, fixed, resumed)]
+        assert all(torch.equal(end, other) for other in others)
 
 
 @in_workers(2)

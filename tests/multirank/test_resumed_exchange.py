@@ -1,6 +1,7 @@
 """Resuming with an exchange in flight, for all topologies and communication dtypes."""
 
 import copy
+from itertools import product
 from typing import NamedTuple
 from unittest.mock import patch
 
@@ -8,7 +9,7 @@ import torch
 from torch import nn
 
 from decent import DecentDP, World, exchange
-from decent.codes import INT4
+from decent.codes import INT1, INT4
 from decent.topology import BLOCK
 from tests.multirank.workers import in_workers
 
@@ -60,6 +61,7 @@ def assert_resumes_bitwise(*runs):
 def test_resumed_exchanges_are_bitwise_identical():
     assert_resumes_bitwise(Run("complete"), Run("ring"), Run("exp", torch.bfloat16))
     assert_resumes_bitwise(Run("exp", torch.int8), Run("ring", INT4), Run("ring", INT4, gossip_every=3))
+    assert_resumes_bitwise(Run("exp", INT1), Run("ring", INT1, gossip_every=3))
 
 
 @in_workers(4, 2)
@@ -68,6 +70,33 @@ def test_resumed_exchanges_between_nodes_are_bitwise_identical():
         *(Run("alternating-exp-ring", *options) for options in ((None, 1), (INT4, 1), (torch.int8, 3)))
     )
     assert_resumes_bitwise(Run("exp", torch.int8, gossip_every=2, island_size=2))
+    assert_resumes_bitwise(Run("exp", INT1, gossip_every=2, island_size=2), Run("alternating-exp-ring", INT1))
+
+
+@in_workers(3)
+def test_resume_is_bitwise_identical_right_after_the_number_of_fragments_has_changed():
+    """In int8, some blocks are then still waiting for their round."""
+    for comm_dtype, new_every in product((torch.int8, INT1), (1, 2)):
+        uninterrupted = Run("ring", comm_dtype, gossip_every=5).wrap()
+        train(uninterrupted, 6)
+        uninterrupted.gossip_every = new_every
+        train(uninterrupted, 7)
+
+        resumed = Run("ring", comm_dtype, new_every).wrap()
+        parameters, in_flight = copy.deepcopy((uninterrupted.module.state_dict(), uninterrupted.in_flight()))
+        resumed.module.load_state_dict(parameters)
+        resumed.resume_exchange(in_flight)
+        assert torch.equal(train(resumed, 14), train(uninterrupted, 14))
+
+
+@in_workers(3)
+def test_order_of_the_rounds_is_rebuilt_for_a_state_of_an_earlier_version():
+    model = Run("ring", torch.int8, gossip_every=5).wrap()
+    train(model, 8)
+    in_flight = copy.deepcopy(model.in_flight())
+    [next_rounds] = in_flight["past"].pop("next_rounds")
+    model.resume_exchange(in_flight)
+    assert torch.equal(model.in_flight()["past"]["next_rounds"][0], next_rounds)
 
 
 @in_workers(3)
@@ -75,6 +104,8 @@ def test_resuming_with_another_codec_preserves_the_mean():
     for run, resumed_as in (
         (Run("exp"), Run("exp", torch.int8)),
         (Run("exp", torch.int8), Run("exp", INT4)),
+        (Run("exp", torch.int8), Run("exp", INT1)),
+        (Run("exp", INT1), Run("exp", torch.int8)),
         (Run("ring", INT4, gossip_every=3), Run("exp", INT4)),
         (Run("exp", gossip_every=3), Run("ring", INT4, gossip_every=3)),
     ):
@@ -88,12 +119,12 @@ def test_resuming_with_another_codec_preserves_the_mean():
 
 @in_workers(3)
 def test_averages_do_not_depend_on_the_chunk_size():
-    for topology in ("ring", "exp"):  # pairs, and directed rounds
+    for topology, comm_dtype in (("ring", "int8"), ("exp", "int8"), ("ring", "int1")):  # exp is directed here.
         finals = []
         for size in (2**18, BLOCK):
             torch.manual_seed(0)
             with patch.dict(exchange.MIN_CHUNK_NUMEL, gloo=size):
-                model = DecentDP(nn.Linear(200, 200, bias=False), topology, comm_dtype=torch.int8)
+                model = DecentDP(nn.Linear(200, 200, bias=False), topology, comm_dtype=comm_dtype)
                 finals.append(train(model, 5))
                 model.wait()
         assert torch.equal(*finals)

@@ -1,0 +1,28 @@
+"""The codecs' earlier interface, in which one call covered all of the agreement on scales."""
+
+from collections.abc import Callable
+
+from torch import Tensor
+
+from decent.codes import Cast, Fragment, ModuloInt8
+
+
+def agree_int8(
+    self: ModuloInt8,
+    x: Tensor,
+    i: int,
+    part: slice,
+    size: int,
+    compare: Callable[[Tensor], list[Tensor]],
+    *,
+    repeats: bool,
+) -> tuple[Tensor, Tensor | None]:
+    """Return room for the average of x, the slice `part` of buffer i, and its scales. `compare` exchanges bounds."""
+    fragment = Fragment(i, part, round_=0)
+    staged = self.stage(x, fragment, size, repeats=repeats)
+    return staged.out, self.agree_on_scales(fragment, compare(self.bounds(fragment).clone()))
+
+
+def agree_cast(self: Cast, x: Tensor, *_: object, repeats: bool) -> tuple[Tensor, None]:
+    """Return room for the average of x. A cast has no scales."""
+    return self.stage(x, repeats=repeats).out, None
