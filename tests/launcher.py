@@ -222,7 +222,8 @@ class Launcher:
 @contextmanager
 def open_launcher(folder: Path, *, first: str = "") -> Iterator[Launcher]:
     """Start a fork server, which runs the Python code `first` before it imports torch, and yield its Launcher."""
-    command = [sys.executable, "-c", f"{first}\nfrom tests import fork_server\nfork_server.main()"]
+    program = [f"import sys; sys.path[0] = {str(ROOT)!r}", first, "from tests.fork_server import main; main()"]
+    command = [sys.executable, "-c", "\n".join(program)]
     env = {**os.environ, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
     env["OBJC_DISABLE_INITIALIZE_FORK_SAFETY"] = "YES"  # Otherwise macOS aborts a fork that uses a system framework.
 
