@@ -23,6 +23,7 @@ template <class T> using Maybe = std::optional<T>;
 #define WITH_KIND(macro, ...) macro(__VA_ARGS__)
 
 constexpr DeviceType TYPE = DeviceType::KIND;
+constexpr DispatchKeySet KEYS(DispatchKey::KIND);
 
 static bool is_plugged_in = false;
 static Device gpu(TYPE, 0);
@@ -83,12 +84,12 @@ template <class Interface> struct Hooks : Interface {
 
 // torch looks for these two names.
 struct CUDAHooks final : Hooks<CUDAHooksInterface> {
-  CUDAHooks(CUDAHooksArgs) {}
+  CUDAHooks(CUDAHooksArgs = {}) {}
   bool hasCUDA() const override { return is_plugged_in; }
 };
 
 struct MPSHooks final : Hooks<MPSHooksInterface> {
-  MPSHooks(MPSHooksArgs) {}
+  MPSHooks(MPSHooksArgs = {}) {}
   bool hasMPS() const override { return is_plugged_in; }
 };
 
@@ -117,12 +118,12 @@ static ScalarType supported(Maybe<ScalarType> dtype) {
 
 static Tensor make_empty(
     IntArrayRef size, Maybe<ScalarType> dtype, Maybe<Layout>, Maybe<Device>, Maybe<bool>, Maybe<MemoryFormat> format) {
-  return at::detail::empty_generic(size, &allocator, DispatchKeySet(DispatchKey::KIND), supported(dtype), format);
+  return at::detail::empty_generic(size, &allocator, KEYS, supported(dtype), format);
 }
 
 static Tensor make_strided(
     IntArrayRef size, IntArrayRef stride, Maybe<ScalarType> dtype, Maybe<Layout>, Maybe<Device>, Maybe<bool>) {
-  return at::detail::empty_strided_generic(size, stride, &allocator, DispatchKeySet(DispatchKey::KIND), supported(dtype));
+  return at::detail::empty_strided_generic(size, stride, &allocator, KEYS, supported(dtype));
 }
 
 static const Tensor& set_size(const Tensor& tensor, IntArrayRef size, Maybe<MemoryFormat>) {
@@ -143,7 +144,9 @@ static Tensor host_view(const Tensor& tensor) {
 
   TensorOptions options = tensor.options().device(kCPU);
   if (tensor.numel() == 0) return at::empty(tensor.sizes(), options);
-  return from_blob(tensor.data_ptr(), tensor.sizes(), tensor.strides(), [storage = tensor.storage()](void*) {}, options);
+
+  auto release = [storage = tensor.storage()](void*) {};
+  return from_blob(tensor.data_ptr(), tensor.sizes(), tensor.strides(), release, options);
 }
 
 static Tensor& copy_into(Tensor& destination, const Tensor& source, bool non_blocking) {
