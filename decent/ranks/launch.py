@@ -140,7 +140,7 @@ class Launch:
         if 0 < self.n_gpus < self.local_world_size:
             raise ValueError(
                 f"{self.local_world_size} workers on a node with {self.n_gpus} GPUs: "
-                f"pass --nproc_per_node={self.n_gpus}, or hide the GPUs with CUDA_VISIBLE_DEVICES=''"
+                f"pass --nproc_per_node={self.n_gpus}, or use the CPU with train.device=cpu or CUDA_VISIBLE_DEVICES=''"
             )
 
     def synchronize(self) -> None:

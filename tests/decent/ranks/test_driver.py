@@ -43,6 +43,12 @@ def test_old_driver_is_explained_where_a_gpu_could_be_used(monkeypatch, version,
     assert [part for part in parts if part not in message] == []
 
 
+def test_old_driver_is_explained_under_wsl_too(monkeypatch):
+    fake_driver(patch=monkeypatch.setattr)
+    monkeypatch.setattr(glob, "glob", lambda pattern: [os.devnull] if pattern == "/dev/dxg" else [])
+    assert PIP_ADVICE in explain_old_driver(None)
+
+
 def test_script_explains_why_it_falls_back_to_the_cpu(tmp_path, monkeypatch, capsys):
     fake_driver(patch=monkeypatch.setattr)
     save_model(tmp_path / "model.pth")
@@ -62,6 +68,10 @@ def test_old_driver_ends_all_ranks(launcher, old):
     first = f"{IMPORTS}if {old}:\n    fake_driver()\nelse:\n    {gpu}"
     run = launcher.run(n=2, nodes=2, first=first, env={"CUDA_VISIBLE_DEVICES": "0"}, timeout_s=30)
     assert_refused(run, "CUDA 12.4", PIP_ADVICE)
+
+
+def test_old_driver_does_not_matter_if_the_cpu_is_chosen(launcher):
+    launcher.run("train.device=cpu", first=f"{IMPORTS}fake_driver()", env={"CUDA_VISIBLE_DEVICES": "0"}, code=0)
 
 
 def test_old_driver_ends_a_custom_loop_unless_the_gpus_are_hidden(launcher, tmp_path):
