@@ -338,8 +338,8 @@ def copies_for_exchange(**options):
 @pytest.mark.linux
 @in_workers(2)
 def test_exchange_needs_memory_for_one_fragment_and_the_state_of_its_codec():
-    """The state is a full copy in int8, and half of one in int1, where the fragment's reference is copied too."""
-    for comm_dtype, k, copies in ((None, 1, 1), ("bfloat16", 4, 0.25), ("int8", 4, 1), ("int1", 4, 0.5 + 1.5 / 4)):
+    """The state is a full copy in int8, and half of one in int1, which needs room for the fragment too."""
+    for comm_dtype, k, copies in ((None, 1, 1), ("bfloat16", 4, 0.25), ("int8", 4, 1), ("int1", 4, 0.5 + 0.25)):
         found = copies_for_exchange(comm_dtype=comm_dtype, gossip_every=k)
         assert copies <= found < copies + 0.6, (comm_dtype, found)  # The rest does not grow with the model.
 
