@@ -11,9 +11,8 @@ from decent.modulo import plan_modulo
 from decent.moments import Moments
 from decent.pace import Link, LinkTracker, Pace, Sent, follow_link
 from decent.ranks.world import World
-from decent.topology import Topology, choose_part, make_symmetric
+from decent.topology import Topology, choose_part, make_symmetric, max_int8_fragments
 
-MAX_INT8_FRAGMENTS = 7  # With more, int1 reaches a lower loss for the same bytes: see docs/results/thin.md.
 MANY_FRAGMENTS = 50  # With more, a parameter is averaged so rarely that the workers drift far apart.
 LOGGED_CHANGE = 1.5  # Changes of gossip_every by a smaller factor would clutter the log.
 
@@ -121,7 +120,9 @@ class AutoTuner:
         """Return int1 if int8 would need too many fragments to overlap with compute."""
         topology = self._exchange.topology
         fixed_every = self._requested.gossip_every
-        limit = MAX_INT8_FRAGMENTS if fixed_every == "auto" else fixed_every
+        limit = (
+            max_int8_fragments(topology.world_size // topology.island_size) if fixed_every == "auto" else fixed_every
+        )
 
         if not topology.has_peers:
             comm_dtype = torch.int8

@@ -366,6 +366,14 @@ class RoundOrder:
         self.next_rounds[span.start // BLOCK : span.stop // BLOCK] = (round_ + 1) % self._period
 
 
+def max_int8_fragments(n_islands: int) -> int:
+    """Return the number of fragments up to which int8 reaches a lower loss than int1 does with the same bytes.
+
+    docs/results/thin.md has the measurements. Two workers drift apart less, so they can wait longer for exact values.
+    """
+    return 16 if n_islands <= 2 else 7
+
+
 def count_moment_parts(every: int, n_parts: int, period: int) -> int:
     """Return the number of fragments of the optimizer's momentum, given that the parameters have n_parts fragments.
 

@@ -9,8 +9,8 @@ HEADROOM = 0.1  # the fraction of free memory that is left for fragmentation
 MAX_LOGITS = 2**31 - 1  # Kernels switch to slower 64-bit indexing above this.
 
 # What a gossip exchange allocates in a step, in copies of its fragment: the averages, and the encoded chunks in flight.
-# int8 has allocated its averages from the start.
-EXCHANGE_COPIES = {"float32": 1.0, "bfloat16": 2.3, "int8": 0.7, "int4": 0.35}
+# The state of int8 and int1 is allocated from the start.
+EXCHANGE_COPIES = {"float32": 1.0, "bfloat16": 2.3, "int8": 0.7, "int4": 0.35, "int1": 2.0, "auto": 2.0}
 MOMENTUM_COPIES = 0.5
 
 
@@ -55,12 +55,19 @@ def optimizer_state_bytes(cfg: Config, parameter_bytes: int) -> int:
     return per_hidden_weight * (parameter_bytes - embedding_bytes) + per_other_weight * embedding_bytes
 
 
-def exchange_bytes(cfg: Config, parameter_bytes: int) -> int:
-    """Return the memory that the backend allocates for communication that overlaps with forward and backward."""
+def exchange_bytes(cfg: Config, parameter_bytes: int, world_size: int = 2, local_world_size: int = 1) -> int:
+    """Return the memory that the backend has yet to allocate for communication that overlaps with compute."""
     train = cfg.train
-    if not train.backend_facts.gossips:
+    island_size = train.workers_per_island(local_world_size)
+    if not train.backend_facts.gossips or world_size == island_size:
         return 0
 
     copies = EXCHANGE_COPIES[train.comm_dtype] + (MOMENTUM_COPIES if train.averages_moments else 0)
-    n_fragments = 1 if train.gossip_every == "auto" else train.gossip_every
-    return int(copies * parameter_bytes / n_fragments)
+    if train.gossip_every != "auto":
+        copies /= train.gossip_every
+
+    # "auto" begins with the state of int8, and may replace it with that of int1, which may be larger.
+    if train.comm_dtype == "auto":
+        n_rounds = max(3, (world_size // island_size - 1).bit_length())  # enough for every built-in topology
+        copies += max(0.0, n_rounds * 0.5 / island_size - 1)
+    return int(copies * parameter_bytes)

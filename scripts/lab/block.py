@@ -16,6 +16,7 @@ class BlockSettings(NamedTuple):
     slowness: list[float]  # factor on that time for each node, or one for all nodes
     straggler: float  # additional factor for one random worker per step
     result_path: str  # where rank 0 writes the BlockResult, as JSON
+    settling_steps: int = 0  # untimed steps after the warm-up
 
 
 class BlockResult(NamedTuple):
@@ -25,7 +26,7 @@ class BlockResult(NamedTuple):
     update_ms: float  # time of optimizer.step()
     sent_mb: float  # per step, through a node's NIC
     startup_mb: float  # before the first step, through a node's NIC
-    gossip_every: int | None  # with "auto", the value that was chosen; None for other backends than gossip
+    gossip_every: int | None  # with "auto", the value at the end; None for other backends than gossip
 
 
 def has_word(variant: str, word: str) -> bool:

@@ -13,7 +13,7 @@ import math
 import re
 from pathlib import Path
 from statistics import mean, stdev
-from typing import Annotated, NamedTuple, NotRequired, TypedDict
+from typing import Annotated, NamedTuple, NotRequired, Self, TypedDict
 
 from pydantic import Field
 
@@ -35,7 +35,20 @@ class Trial(NamedTuple):
     set: str  # configuration overrides, sorted
     per_node: int = 1  # workers per node
     program: str = "train"
-    race: str = ""  # for a wall-clock comparison, the link bandwidth and the minutes to train, such as "10mbit 5"
+    race: str = ""  # for a wall-clock comparison: see Race
+
+
+class Race(NamedTuple):
+    """The conditions of a wall-clock comparison. A plan writes them as "10mbit 5", or with latency "10mbit 5 60ms"."""
+
+    bandwidth: str
+    minutes: float
+    latency_ms: float | None
+
+    @classmethod
+    def parse(cls, text: str) -> Self:
+        bandwidth, minutes, *latency = text.split()
+        return cls(bandwidth, float(minutes), float(latency[0].removesuffix("ms")) if latency else None)
 
 
 class Result(TypedDict):
@@ -57,7 +70,7 @@ class Arm(Section):
     set: str = ""  # configuration overrides, as on train.py's command line
     workers: Count | None = None  # default: the study's
     per_node: Count | None = None  # default: the study's
-    program: str = "train"  # or a module that customizes train.py, such as scripts.lab.powersgd
+    program: str = "train"  # or a module that customizes train.py, such as scripts.lab.powersgd, and its arguments
     against: str | None = None  # reference variant for the paired difference; default: the study's first
     tuned_as: str | None = None  # variant whose best grid point is reused, where tuning would take too long
     outer: dict[str, float] | None = None  # legacy spelling of DiLoCo's train.outer_* keys
@@ -70,7 +83,7 @@ class Study(Section):
     workers: Count
     per_node: Count = 1  # workers per node, which matters for islands and node-aware topologies
     set: str = ""  # configuration overrides for all variants
-    races: tuple[str, ...] = Field(default=("",), strict=False)  # wall-clock comparisons; see Trial.race
+    races: tuple[str, ...] = Field(default=("",), strict=False)  # wall-clock comparisons; see Race
     picture: str | None = None  # path of the plot of the wall-clock comparisons, relative to the plan
     lr: Annotated[list[Positive], Field(min_length=1)]
     embedding_lr_factor: Annotated[list[Positive], Field(min_length=1)]
@@ -137,7 +150,7 @@ class Study(Section):
         return [trial for trial in self.final_trials(arm, results) if trial not in results]
 
     def table(self, results: Results) -> list[Row]:
-        """Return one row per variant, or no rows if the study is unfinished or has too few seeds for statistics."""
+        """Return one row per variant, or no rows if the study is unfinished."""
         if any(self.next_trials(arm, results) for arm in self.arms):
             return []
 
@@ -148,14 +161,15 @@ class Study(Section):
         is_wall_clock_comparison = self.races != ("",)
         if is_wall_clock_comparison:
             return [self._wall_clock_row(arm, losses[arm.name]) for arm in self.arms]
-        if len(self.seeds) < 2:
-            return []
         return [self._convergence_row(arm, losses, results) for arm in self.arms]
 
     def _wall_clock_row(self, arm: Arm, losses: list[float]) -> Row:
         row = {"variant": arm.name}
-        for race, loss in zip(self.races, losses, strict=True):
-            row[in_words(race)] = f"{loss:.2f}"
+        n_seeds = len(self.seeds)
+        for index, race in enumerate(self.races):
+            race_losses = losses[index * n_seeds : (index + 1) * n_seeds]
+            spread = f" ({stdev(race_losses):.2f})" if n_seeds > 1 else ""
+            row[in_words(race)] = f"{mean(race_losses):.2f}{spread}"
         return row
 
     def _convergence_row(self, arm: Arm, losses: dict[str, list[float]], results: Results) -> Row:
@@ -166,16 +180,23 @@ class Study(Section):
             "variant": re.sub(r"([][|*])", r"\\\1", arm.name),  # escaped for Markdown
             "lr": _format_grid_value(self.lr, lr_index),
             "embedding factor": _format_grid_value(self.embedding_lr_factor, factor_index),
-            "loss (sd)": f"{mean(arm_losses):.3f} ({stdev(arm_losses):.3f})",
         }
+        has_statistics = len(arm_losses) > 1
+        if has_statistics:
+            row["loss (sd)"] = f"{mean(arm_losses):.3f} ({stdev(arm_losses):.3f})"
+        else:
+            row["loss"] = f"{arm_losses[0]:.3f}"
 
         default_reference = self.arms[0].name
         is_reference = arm.name == default_reference or any(other.against == arm.name for other in self.arms)
         if is_reference:
-            return {**row, "difference": "reference", "on par": ""}
+            return {**row, "difference": "reference", **({"on par": ""} if has_statistics else {})}
 
         reference_losses = losses[arm.against or default_reference]
         differences = [loss - reference for loss, reference in zip(arm_losses, reference_losses, strict=True)]
+        if not has_statistics:
+            return {**row, "difference": f"{differences[0]:+.3f}"}
+
         half_width = _confidence_half_width(differences)
         row["difference"] = f"{mean(differences):+.3f} ± {half_width:.3f}"
         row["on par"] = "yes" if mean(differences) + half_width < AS_WELL else "no"
@@ -216,7 +237,10 @@ def sort_keys(keys: str, outer: dict[str, float] | None = None) -> str:
 
 def in_words(race: str) -> str:
     """Return a label such as "30 Mbit/s, 5 min" for "30mbit 5"."""
-    return re.sub("([kmg])bit (.*)", lambda match: f" {match[1].upper()}bit/s, {match[2]} min", race.lower())
+    bandwidth, minutes, latency_ms = Race.parse(race)
+    rate = re.sub("([kmg])bit", lambda match: f" {match[1].upper()}bit/s", bandwidth.lower())
+    round_trip = "" if latency_ms is None else f", {latency_ms:g} ms round trip"
+    return f"{rate}{round_trip}, {minutes:g} min"
 
 
 def read_plan(path: Path) -> tuple[Plan, Path]:

@@ -11,10 +11,11 @@ from hypothesis import strategies as st
 from loguru import logger
 from torch import nn
 
-from decent import DecentDP, World, auto, build_topology, pace
+from decent import DecentDP, World, build_topology, pace
 from decent.codes import INT1
 from decent.exchange import Exchange, Timing
 from decent.pace import WINDOW, Link, Sent, estimate, follow_link, smallest_every
+from decent.topology import max_int8_fragments
 from tests.multirank.test_resumed_exchange import train
 from tests.multirank.workers import in_workers
 
@@ -125,7 +126,7 @@ def test_all_ranks_follow_a_link_that_only_one_pair_sees_change():
 @in_workers(3)
 def test_auto_codec_follows_the_crossover_and_equals_the_explicit_choice():
     """exp is directed on three workers, so int1 needs other rounds."""
-    limit = auto.MAX_INT8_FRAGMENTS
+    limit = max_int8_fragments(3)
     for gossip_every, int8_every, expected in (
         ("auto", limit, (torch.int8, limit)),
         ("auto", limit + 1, (INT1, 2)),
