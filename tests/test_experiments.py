@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import textwrap
 from collections import Counter
 
 import numpy as np
@@ -111,7 +112,7 @@ def test_old_run_keeps_its_sampling_and_codec_and_counts_its_tokens(launcher, tm
     assert timeless(run) == timeless(resume("plain"))
     assert lines_with('train.sampling = "epochs" applies to new runs: this one keeps "random"', run)
     assert lines_with('train.comm_dtype = "auto" applies to new runs: this one keeps "int8"', run)
-    assert lines_with("they were measured with 16 and 16 sequences, and now with 32 and 32", run)
+    assert lines_with("they were measured with 16 sequences, and now it is 32", run)
     assert run.metrics[-1]["tokens"] == (6 * 8 + 6 * 16) * 8
 
 
@@ -207,12 +208,12 @@ def test_means_cover_the_steps_before_a_stop(launcher, tmp_path, stop, was_evalu
     )
 
 
-@pytest.mark.parametrize(("keys", "losses"), [((), "val_loss and train_loss"), (("log.eval_full=true",), "train_loss")])
+@pytest.mark.parametrize(("keys", "losses"), [((), "val_loss train_loss"), (("log.eval_full=true",), "train_loss")])
 def test_log_warns_when_a_larger_batch_changes_the_evaluation(launcher, tmp_path, keys, losses):
     run_in(tmp_path, launcher, *keys, "train.n_steps=5", code=0)
     run = run_in(tmp_path, launcher, *keys, "train.n_steps=7", "train.global_batch_size=16", code=0)
 
-    assert lines_with(f"Earlier values of {losses} are not comparable with those from step 5 on", run)
+    assert re.findall(r"(\w+) are not comparable with those from step 5 on", run.errors[0]) == losses.split()
     assert (run.dir / "best_model-step-5.pth").exists() == ("val_loss" in losses)
     assert [metrics["val_sequences"] for metrics in run.metrics] == ([63, 63] if keys else [16, 32])
 
@@ -255,18 +256,20 @@ def test_harder_dataset_is_no_explosion(launcher, distinct, tmp_path):
 
 
 def test_custom_evaluation_metrics_reach_all_logs_and_the_plot(launcher, tmp_path):
-    """They are added before, with and after the losses. One differs between the ranks."""
+    """They are added before, with and after the losses. One differs between the ranks, and one is that of the docs."""
+    [example] = re.findall("```python\n(.*?)```", (ROOT / "docs/experiments.md").read_text(), re.DOTALL)
     call = "        log.evaluation(done, losses, consensus_distance=consensus_distance)\n"
-    calls = "        log.add(early=torch.tensor(done + run.world.rank))\n"
-    calls += call.replace(")", ", val_acc=torch.tensor(0.25))") + "        log.add(late=0.1)\n"
+    calls = textwrap.indent(example, " " * 8) + "        log.add(early=torch.tensor(done + run.world.rank))\n"
+    calls += call.replace(")", ", given=torch.tensor(0.25))") + "        log.add(late=0.1)\n"
     source = (ROOT / "train.py").read_text()
     assert call in source
     (tmp_path / "train.py").write_text(source.replace(call, calls))
 
     env = {"WANDB_MODE": "offline", "WANDB_SILENT": "true"}
     run = launcher.run("log.wandb_log=true", n=2, train_py=tmp_path / "train.py", env=env, code=0)
-    assert [(m["early"], m["val_acc"], m["late"]) for m in run.metrics] == [(s + 0.5, 0.25, 0.1) for s in (5, 10, 12)]
-    assert any(line.endswith("Evaluation after step 12: early 12.5, val_acc 0.25, late 0.1") for line in run.log)
+    assert [(m["early"], m["given"], m["late"]) for m in run.metrics] == [(s + 0.5, 0.25, 0.1) for s in (5, 10, 12)]
+    assert 0.2 < run.metrics[-1]["val_acc"] < 0.6  # The most frequent token is 38% of the data.
+    assert re.search(r"Evaluation after step 12: val_acc 0.\d+, early 12.5, given 0.25, late 0.1'", str(run.log))
     assert not any("early" in line for line in lines_with("Trained to step", run))
 
     [record] = run.dir.glob("wandb/latest-run/*.wandb")

@@ -116,16 +116,14 @@ def describe_setup(corpus: Mapping[str, str], dataset: Dataset | None, n_sequenc
 
 def _warn_of_other_setup(step: int, setup: Setup, saved_setup: Setup) -> None:
     changed = [key for key, value in setup.items() if saved_setup.get(key, value) != value]
-    if not changed:
+    dataset_has_changed = any(not key.endswith("_sequences") for key in changed)
+    if dataset_has_changed:
+        logger.warning(f"Earlier losses are not comparable with those from step {step} on: the dataset has changed")
         return
 
-    if set(changed) <= {"val_sequences", "train_sequences"}:
-        losses = " and ".join(key.replace("sequences", "loss") for key in changed)
-        before = " and ".join(f"{saved_setup[key]:,}" for key in changed)
-        now = " and ".join(f"{setup[key]:,}" for key in changed)
+    for key in changed:
         logger.warning(
-            f"Earlier values of {losses} are not comparable with those from step {step} on: they were measured with "
-            f"{before} sequences, and now with {now} (see log.eval_steps x train.global_batch_size, and log.eval_full)"
+            f"Earlier values of {key.replace('sequences', 'loss')} are not comparable with those from step {step} on: "
+            f"they were measured with {saved_setup[key]:,} sequences, and now it is {setup[key]:,} "
+            "(see log.eval_steps x train.global_batch_size, and log.eval_full)"
         )
-    else:
-        logger.warning(f"Earlier losses are not comparable with those from step {step} on: the dataset has changed")
