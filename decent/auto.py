@@ -165,7 +165,7 @@ class AutoTuner:
     def _step_bytes(self, gossip_every: int, comm_dtype: torch.dtype | None, moments: Moments | None) -> float:
         n_fragments = count_parts(gossip_every, comm_dtype)
         step_bytes = self._parameter_bytes(comm_dtype) / n_fragments
-        if moments is not None:
+        if moments is not None and moments.is_sent_with(comm_dtype):
             momentum_bytes = self._parameter_bytes(INT1 if comm_dtype == INT1 else torch.int8)
             step_bytes += momentum_bytes / moments.count_parts(n_fragments, self._exchange.topology.period)
         return step_bytes

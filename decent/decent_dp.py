@@ -183,7 +183,13 @@ class DecentDP(Replica):
             self._exchange.wait()
 
     def average_also(
-        self, tensors: Callable[[], list[Tensor]], every: int, then: AfterChange = lambda _: None, *, exact: bool = True
+        self,
+        tensors: Callable[[], list[Tensor]],
+        every: int,
+        then: AfterChange = lambda _: None,
+        *,
+        exact: bool = True,
+        with_int1: bool = True,
     ) -> None:
         """Exchange an optimizer's momentum along with the parameters.
 
@@ -195,8 +201,9 @@ class DecentDP(Replica):
             every: each step averages a fragment, so that all values are averaged within this many steps.
             then: runs after mix() has changed a fragment. It gets a function that returns this fragment of a tensor.
             exact: True all-reduces over all ranks in bfloat16. False gossips in int8, or as signs under int1.
+            with_int1: False leaves the momentum local under int1. Muon reaches a lower loss without its signs.
         """
-        self._moments = Moments(tensors, every, then, exact)
+        self._moments = Moments(tensors, every, then, exact, with_int1)
 
     @contextmanager
     def averaged(self) -> Generator[None]:

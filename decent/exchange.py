@@ -48,7 +48,7 @@ from decent.moments import Moments, pad_to_multiple
 from decent.pipeline import Pipeline, Swap, wait_for_all
 from decent.ranks.groups import CLOSED, close_at_end, new_group, transport_device
 from decent.signs import Signs, SignsWithFeedback
-from decent.topology import BLOCK, SIGN_GROUP, Group, RoundOrder, Topology, choose_part, plan_group
+from decent.topology import BLOCK, MOMENTUM_SIGN_GROUP, Group, RoundOrder, Topology, choose_part, plan_group
 
 MIN_CHUNK_NUMEL = {"gloo": 2**18, "nccl": 2**24}  # Every message has a fixed cost.
 
@@ -162,7 +162,7 @@ class Exchange:
             self._orders = [RoundOrder(topology, len(buffer)) for buffer in self.buffers]
         elif self.comm_dtype == INT1:
             self.code = SignsWithFeedback(self._round_plans, self._rank, self.buffers, self._device)
-            self._momentum_codec = Signs(self._device)
+            self._momentum_codec = Signs(MOMENTUM_SIGN_GROUP, self._device)
         else:
             self.code = Cast(self.comm_dtype)
 
@@ -234,6 +234,8 @@ class Exchange:
 
         # The parameters and the momentum go through their fragments at different speeds, so their rounds may differ.
         momentum_group = group
+        if moments is not None and not moments.is_sent_with(self.comm_dtype):
+            moments = None
         if moments is not None:
             momentum_group = self._round_plans[moments.next_round(step, n_parts, period) % period]
             self._read_momentum(moments, momentum_group)
@@ -301,7 +303,7 @@ class Exchange:
     def _read_momentum(self, moments: Moments, group: Group) -> None:
         has_peers = self.topology.world_size > 1 if moments.exact else group.kind != "stay"
         if has_peers:
-            moments.alignment = SIGN_GROUP if self.comm_dtype == INT1 else 1
+            moments.alignment = MOMENTUM_SIGN_GROUP if self.comm_dtype == INT1 else 1
             values = pad_to_multiple(moments.read(), len(group.shard_owners) * BLOCK)
             self._momentum = (moments, values.to(self._device))
 

@@ -7,6 +7,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import pad
 
+from decent.codes import INT1
 from decent.topology import choose_part, count_moment_parts
 
 PartOf = Callable[[Tensor], Tensor]  # returns a 1-D view of a tensor's current fragment
@@ -19,14 +20,21 @@ class Moments:
     Like the parameters, the momentum changes only in optimizer.step(), so averaging it between two steps is not stale.
     """
 
-    def __init__(self, tensors: Callable[[], list[Tensor]], every: int, then: AfterChange, exact: bool) -> None:
+    def __init__(
+        self, tensors: Callable[[], list[Tensor]], every: int, then: AfterChange, exact: bool, with_int1: bool = True
+    ) -> None:
         self.exact = exact
+        self._with_int1 = with_int1
         self.alignment = 1  # Each tensor's piece of a fragment starts at a multiple of this, and is padded to one.
         self._tensors = tensors
         self._every = every
         self._after_change = then
         self._fragment_index = 0
         self._n_fragments = 1
+
+    def is_sent_with(self, comm_dtype: torch.dtype | None) -> bool:
+        """Return whether the momentum is exchanged while the parameters have this codec."""
+        return self._with_int1 or comm_dtype != INT1
 
     def count_parts(self, n_parts: int, period: int) -> int:
         """Return the number of momentum fragments, given that of the parameters and the topology's period."""

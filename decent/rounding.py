@@ -14,7 +14,16 @@ from torch.nn.functional import pad
 
 from decent.codes import AbsmaxInt8
 from decent.modulo import REACH, factor_mixing_matrix, on_grid, plan_modulo
-from decent.topology import BLOCK, SIGN_GROUP, Group, Topology, choose_part, count_moment_parts, plan_group
+from decent.topology import (
+    BLOCK,
+    MOMENTUM_SIGN_GROUP,
+    SIGN_GROUP,
+    Group,
+    Topology,
+    choose_part,
+    count_moment_parts,
+    plan_group,
+)
 
 
 class Rounding:
@@ -80,7 +89,7 @@ class SignRounding:
         a, b = _factors(self._topology, round_, like=x)
         reference = self.references[round_ % self._topology.period][:, place]
         y = a @ x
-        q = _signs(y - reference)
+        q = _signs(y - reference, SIGN_GROUP)
 
         # The reference moves by B Q, with weights of 8 bits.
         mean = (b * 256).round() / 256 @ q
@@ -88,9 +97,9 @@ class SignRounding:
         return y + b @ q - q
 
 
-def _signs(d: Tensor) -> Tensor:
+def _signs(d: Tensor, group_size: int) -> Tensor:
     """Return Q(d) = sign(d) mean|d|, with one mean per group of columns."""
-    groups = d.unflatten(1, (-1, SIGN_GROUP))
+    groups = d.unflatten(1, (-1, group_size))
     scales = groups.abs().mean(2, keepdim=True).bfloat16().to(d.dtype)
     return torch.where(groups > 0, scales, -scales).flatten(1)
 
@@ -126,7 +135,7 @@ def mix_moments_(
     index, round_ = choose_part(step, n_fragments)
 
     # A fragment consists of one slice of each tensor. In int1, the slices are made of whole groups of signs.
-    unit = SIGN_GROUP if signs else 1
+    unit = MOMENTUM_SIGN_GROUP if signs else 1
     stacked = [torch.stack(replicas).flatten(1) for replicas in zip(*workers, strict=True)]
     padded = [pad(values, (0, -values.shape[1] % unit)) for values in stacked]
     slices = [values.unflatten(1, (-1, unit)).tensor_split(n_fragments, dim=1)[index].flatten(1) for values in padded]
@@ -136,7 +145,7 @@ def mix_moments_(
     a, b = _factors(topology, round_, like=x)
     y = a @ pad(x, (0, -length % (BLOCK * topology.local_world_size)))
     if signs:
-        q = _signs(y)
+        q = _signs(y, unit)
     else:
         codec = AbsmaxInt8()
         q = torch.stack([codec.decode(codec.encode(row)) for row in y]).to(y)

@@ -24,7 +24,7 @@ from decent.backend import CodecState
 from decent.codes import Fragment, Staged
 from decent.topology import BLOCK, SIGN_GROUP, Group
 
-SIGN_BYTES = SIGN_GROUP // 8
+SCALE_BYTES = 2
 
 # Rounding the reference does not move the mean. It only limits how closely two workers can agree, here to 11 bits.
 REFERENCE_DTYPE = torch.float16
@@ -36,30 +36,31 @@ GATHER_BITS = 0x0102040810204080
 class Signs:
     """Sends the sign of each value, or of its distance from a reference. Momentum is centered on zero, and has none."""
 
-    def __init__(self, device: torch.device | None = None) -> None:
+    def __init__(self, group_size: int, device: torch.device | None = None) -> None:
+        self._group_size = group_size
         numbers = torch.arange(256, device=device)
         self._signs_of_byte = (numbers[:, None] >> numbers[:8] & 1) * 2.0 - 1  # (256, 8)
 
     def encode(self, x: Tensor, reference: Tensor | None = None) -> Tensor:
-        """Return (groups, SIGN_BYTES + 2) uint8: one bit per value, then the group's scale as bfloat16."""
+        """Return one row of uint8 per group: one bit per value, then the group's scale as bfloat16."""
         d = x.to(torch.promote_types(x.dtype, torch.float32))
         if reference is not None:
             d = d - reference.view(-1)
-        groups = d.view(-1, SIGN_GROUP)
+        groups = d.view(-1, self._group_size)
 
         scales = groups.abs().mean(1, keepdim=True).bfloat16()
-        eight_signs = (groups > 0).view(torch.int64)  # (groups, SIGN_BYTES), each with eight bytes of 0 or 1
+        eight_signs = (groups > 0).view(torch.int64)  # Each int64 consists of eight bytes of 0 or 1.
         packed = eight_signs.mul_(GATHER_BITS).bitwise_right_shift_(56).to(torch.uint8)
         return torch.cat([packed, scales.view(torch.uint8)], dim=1)
 
     def decode(self, message: Tensor) -> Tensor:
         """Return the quantized values in float32, 1-D."""
-        signs = self._signs_of_byte.index_select(0, message[:, :SIGN_BYTES].int().view(-1))
-        scales = message[:, SIGN_BYTES:].clone(memory_format=torch.contiguous_format).view(torch.bfloat16).float()
-        return signs.view(-1, SIGN_GROUP).mul_(scales).view(-1)
+        signs = self._signs_of_byte.index_select(0, message[:, :-SCALE_BYTES].int().view(-1))
+        scales = message[:, -SCALE_BYTES:].clone(memory_format=torch.contiguous_format).view(torch.bfloat16).float()
+        return signs.view(-1, self._group_size).mul_(scales).view(-1)
 
     def empty_message(self, x: Tensor) -> Tensor:
-        return x.new_empty(len(x) // SIGN_GROUP, SIGN_BYTES + 2, dtype=torch.uint8)
+        return x.new_empty(len(x) // self._group_size, self._group_size // 8 + SCALE_BYTES, dtype=torch.uint8)
 
     def average(
         self, x: Tensor, sent: Tensor, received: Tensor, reference: Tensor | None, weight: float, out: Tensor
@@ -101,7 +102,7 @@ class SignsWithFeedback(Signs):
     is_stateful = True
 
     def __init__(self, plans: Sequence[Group], rank: int, buffers: Sequence[Tensor], device: torch.device) -> None:
-        super().__init__(device)
+        super().__init__(SIGN_GROUP, device)
         self._plans = plans
         self._rank = rank
         self._n_buffers = len(buffers)

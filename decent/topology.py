@@ -28,7 +28,10 @@ import numpy as np
 from numpy.typing import NDArray
 
 BLOCK = 1024  # The number of parameters that share an int8 scale. Fragments consist of whole blocks.
-SIGN_GROUP = 64  # The number of values that share an int1 scale.
+SIGN_GROUP = 256  # The number of parameters that share an int1 scale.
+
+# A scale of the momentum should not span two tokens' embeddings, because Adam divides a rare token's by very little.
+MOMENTUM_SIGN_GROUP = 64
 
 Shares = tuple[int, ...]  # The local batch size of each worker. An empty tuple means that they are equal.
 Round = tuple[tuple[int, ...], ...]  # Entry i holds the sorted ranks that worker i averages, including i itself.

@@ -21,13 +21,13 @@ def random_values(seed, *shape, dtype=torch.float32):
 @given(SEEDS, SCALES, st.sampled_from([torch.bfloat16, torch.float32, torch.float64]))
 def test_message_holds_each_sign_and_the_mean_magnitude_of_its_group(seed, scale, dtype):
     x = (scale * random_values(seed, BLOCK)).to(dtype)
-    message = Signs().encode(x)
-    assert message.shape == Signs().empty_message(x).shape
-    assert message.nbytes == BLOCK * bytes_per_value(INT1) == BLOCK * 1.25 / 8
+    message = Signs(SIGN_GROUP).encode(x)
+    assert message.shape == Signs(SIGN_GROUP).empty_message(x).shape
+    assert message.nbytes == BLOCK * bytes_per_value(INT1) == BLOCK * 1.0625 / 8
 
     groups = x.double().view(-1, SIGN_GROUP)
     expected = groups.sign() * groups.abs().mean(1, keepdim=True)
-    torch.testing.assert_close(Signs().decode(message).double(), expected.view(-1), rtol=2**-8, atol=0)
+    torch.testing.assert_close(Signs(SIGN_GROUP).decode(message).double(), expected.view(-1), rtol=2**-8, atol=0)
 
 
 @given(SEEDS, SCALES, st.integers(1, 100), st.integers(1, 100))
@@ -38,7 +38,7 @@ def test_pair_keeps_its_weighted_mean_and_bitwise_equal_references(seed, scale, 
     references = as_reference(x.mean(0)).repeat(2, 1)
     mean = weights @ x.double()
 
-    codec = Signs()
+    codec = Signs(SIGN_GROUP)
     for _ in range(3):
         messages = [codec.encode(x[i], references[i]) for i in (0, 1)]
         for i, j in ((0, 1), (1, 0)):

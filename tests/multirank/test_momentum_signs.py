@@ -36,3 +36,15 @@ def test_momentum_of_pairs_matches_the_dense_simulation():
 @in_workers(4, 2)
 def test_momentum_of_nodes_matches_the_dense_simulation():
     assert_matches_the_dense_simulation("alternating-exp-ring", gossip_every=1)
+
+
+@in_workers(2)
+def test_momentum_can_stay_local_under_int1_alone():
+    rank = World.from_env().rank
+    for comm_dtype in ("int8", "int1"):
+        moments = moments_of(rank)
+        model = DecentDP(nn.Linear(99, 99), "exp", comm_dtype=comm_dtype)
+        model.average_also(moments.copy, 1, exact=False, with_int1=False)
+        model.exchange()
+        model.mix()
+        assert torch.equal(moments[0], moments_of(rank)[0]) == (comm_dtype == "int1")
