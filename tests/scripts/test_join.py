@@ -12,6 +12,7 @@ import pytest
 from decent.errors import UnreachableError
 from decent.ranks import reception
 from decent.run import admission
+from decent.run.checkpoint import GOSSIP_LAG_STEPS
 from decent.run.membership import SOURCE_HASH, RunFacts
 from scripts import join
 from scripts.join_settings import (
@@ -242,14 +243,14 @@ def test_machines_start_in_any_order_and_stop_at_one_ctrl_c(launcher, tmp_path):
         second.start(commands.follow)
         second.wait_for(lambda: "it has not started yet" in second.output)
         first.start(commands.lead)
-        second.wait_for_training(2)
+        second.wait_for_training(2, n_steps=GOSSIP_LAG_STEPS + 1)  # Earlier, repeating the steps would be cheaper.
 
         first.send("INT")
         assert first.exit_code() == 128 + signal.SIGINT
         second.wait_for(lambda: second.output.count("it has not started yet") == 2)
 
         first.start(commands.lead)
-        second.wait_for_training(2, after_start=1)
+        second.wait_for_training(2, n_steps=GOSSIP_LAG_STEPS + 1, after_start=1)
         second.send("INT")
         assert second.exit_code() == 128 + signal.SIGINT
         first.wait_for_training(1, after_start=4)
