@@ -11,7 +11,7 @@ from torch import Tensor, nn
 from decent.checksum import checksum
 from decent.errors import SetupError
 from decent.ranks.broadcast import broadcast_
-from decent.ranks.groups import transport_device
+from decent.ranks.groups import ensure_cpu_group, transport_device
 from decent.ranks.world import World
 
 
@@ -42,6 +42,7 @@ def start_from_rank_0(
 
     Raises a SetupError on all ranks if they differ in the settings, or in more than the values of their tensors.
     """
+    ensure_cpu_group(timeout_s)
     world = World.from_env()
     via = transport_device(device)
     broadcast = partial(broadcast_, via=via, timeout_s=timeout_s)

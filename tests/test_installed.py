@@ -3,6 +3,7 @@
 import json
 import os
 import re
+import shutil
 import subprocess
 import sys
 import sysconfig
@@ -12,12 +13,14 @@ from pathlib import Path
 from zipfile import ZipFile
 
 import pytest
+from safetensors.torch import load_file
 
 from tests.launcher import ROOT, copy_checkout
 from tests.test_train import EVALUATION
 
 pytestmark = pytest.mark.dist
 README = (ROOT / "README.md").read_text(encoding="utf-8")
+TORCHRUN = ["-m", "torch.distributed.run", "--standalone", "--local_addr=127.0.0.1", "--nproc_per_node=2"]
 
 
 @pytest.fixture(scope="module")
@@ -52,12 +55,45 @@ def run(*command, cwd):
 def test_custom_training_loop_learns_with_the_installed_package(installed, tmp_path):
     [code] = re.findall(r"```python\n(.*?)```", README, re.DOTALL)
     (tmp_path / "own.py").write_text(f"from decent.optim import AccumAdamW\n{code}\nprint(AccumAdamW, DecentDP)")
-    torchrun = ["-m", "torch.distributed.run", "--standalone", "--local_addr=127.0.0.1", "--nproc_per_node=2"]
-    output = run(installed / "python", *torchrun, "own.py", cwd=tmp_path)
+    output = run(installed / "python", *TORCHRUN, "own.py", cwd=tmp_path)
     assert [output.count(name) for name in ("decent.optim.accum_adamw", "decent.decent_dp")] == [2, 2]
     weights = re.findall(r"rank \d: \[(\[[^]]*\])\]", output)
     assert weights == [weights[0]] * 2  # the mean of all workers
     assert json.loads(weights[0]) == pytest.approx([1] * 8, abs=0.1)
+
+
+def test_ddp_script_trains_with_gossip_after_two_changed_lines(installed, tmp_path):
+    """Undoing the diff in docs/own-loop.md turns the example back into a DDP script."""
+    [diff] = re.findall(r"```diff\n(.*?)```", (ROOT / "docs/own-loop.md").read_text(encoding="utf-8"), re.DOTALL)
+    [removed] = re.findall(r"^-(.*)", diff, re.MULTILINE)
+    wrapper, attach = re.findall(r"^\+(.*)", diff, re.MULTILINE)
+
+    gossip = (ROOT / "examples/mlp.py").read_text()
+    ddp = gossip.replace(wrapper, removed).replace(attach, "")
+    ddp = ddp.replace("from decent import DecentDP", "from torch.nn.parallel import DistributedDataParallel")
+    assert "decent" not in ddp.lower()
+
+    for script in (ddp, gossip):
+        (tmp_path / "mlp.py").write_text(script)
+        predictions = re.findall(r"predicts (\S+)", run(installed / "python", "mlp.py", cwd=tmp_path))
+        assert list(map(float, predictions)) == pytest.approx([8, 8], abs=0.3)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_lora_example_resumes_bitwise_and_saves_only_the_adapter(installed, tmp_path):
+    shutil.copy(ROOT / "examples/lora.py", tmp_path)
+    lora = [installed / "python", *TORCHRUN, "lora.py", "--steps=6", "--save-every=3", "--comm-dtype=int8"]
+    run(*lora, "--out=whole", cwd=tmp_path)
+    run(*lora, "--out=resumed", "--resume=whole/step-3", cwd=tmp_path)
+
+    whole, resumed = (tmp_path / name / "adapter/adapter_model.safetensors" for name in ("whole", "resumed"))
+    assert whole.read_bytes() == resumed.read_bytes()
+    assert not (tmp_path / "resumed/step-3").exists()
+    assert all(tensor.any() for tensor in load_file(whole).values())  # Half of them began as zeros.
+
+    # A checkpoint holds the adapter, AdamW's two moments and the codec's state, but not the 328 MB of the base model.
+    assert (tmp_path / "whole/step-3/rank1.pt").stat().st_size < 5 * whole.stat().st_size < 15e6
 
 
 @pytest.mark.timeout(300)

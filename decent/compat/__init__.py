@@ -18,6 +18,8 @@ OLD_NAMES = {
     "decent.codes": {
         "EightBits": "decent.codes:ModuloInt8",
         "Fractions": "decent.codes:AbsmaxInt8",
+        "Cast.agree": "decent.compat.codecs:agree_cast",
+        "ModuloInt8.agree": "decent.compat.codecs:agree_int8",
     },
     "decent.decent_dp": {
         "ALIGNMENT": "decent.replica:ALIGNMENT",

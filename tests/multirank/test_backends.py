@@ -80,6 +80,7 @@ def check_contract(name):
     assert torch.equal(train(resumed, until=8), final)
 
 
+@pytest.mark.linux
 @pytest.mark.parametrize("name", BACKENDS)
 def test_backend_keeps_the_contract(launcher, name):
     run_workers(launcher, N_WORKERS, check_contract, name)

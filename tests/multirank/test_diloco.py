@@ -30,6 +30,7 @@ def train(model, until):
     return model.module.weight.detach().clone()
 
 
+@pytest.mark.linux
 @in_workers(N)
 def test_outer_steps_match_the_algorithm_in_the_paper():
     """Douillard et al. 2023, algorithm 1, with torch's SGD as the outer optimizer."""

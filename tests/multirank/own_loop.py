@@ -1,0 +1,51 @@
+"""The models and the training loop that the tests of a user's own loop share."""
+
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from decent import DecentDP, DiLoCo
+
+WRAPPERS = {
+    "gossip": lambda module: DecentDP(module, "exp"),
+    "gossip in int8": lambda module: DecentDP(module, "exp", comm_dtype=torch.int8, gossip_every=2),
+    "DiLoCo": lambda module: DiLoCo(module, every=2),
+    "DiLoCo in int8": lambda module: DiLoCo(module, every=2, comm_dtype=torch.int8),
+}
+VOCAB_SIZE = 200
+
+
+def net(seed=0):
+    torch.manual_seed(seed)
+    return nn.Sequential(nn.Embedding(VOCAB_SIZE, 32), nn.Linear(32, 32), nn.Tanh(), nn.Linear(32, 4))
+
+
+def adapter_net(seed=0):
+    """Return a model whose largest parameter is frozen."""
+    module = net(seed)
+    module[0].requires_grad_(False)
+    return module
+
+
+def loss_of(model, step):
+    """Return the loss on this rank's batch of a step."""
+    generator = torch.Generator().manual_seed(1000 * dist.get_rank() + step)
+    return (model(torch.randint(VOCAB_SIZE, (16,), generator=generator)) - 1).square().mean()
+
+
+def train(model, optimizer, steps):
+    for step in steps:
+        optimizer.zero_grad()
+        loss_of(model, step).backward()
+        model.mix()
+        optimizer.step()
+        model.exchange()
+    model.wait()
+
+
+def values_of(module):
+    return [p.detach().clone() for p in module.parameters()]
+
+
+def equal(xs, ys):
+    return all(torch.equal(x, y) for x, y in zip(xs, ys, strict=True))
