@@ -78,12 +78,13 @@ class StepGuard:
 
     def require_exchanges(self) -> None:
         """Check that the parameters do not change again and again without being exchanged."""
-        if torch.compiler.is_compiling():
-            return  # The check would break the graph.
-
         self.look()
         limit = MAX_CHANGES_AFTER_MIX if self.last_call == "mix" else MAX_CHANGES_WITHOUT_MIX
-        self._no_exchange.raise_if(self._n_changes > limit)
+        try:
+            self._no_exchange.raise_if(self._n_changes > limit)
+        except RuntimeError:
+            _before_first_mix.discard(self)  # If the program goes on, other models' optimizers must not raise too.
+            raise
 
     def look(self) -> None:
         """Take a sample, and count a change if it differs from the previous one."""
@@ -130,6 +131,8 @@ def _watch_all_optimizers() -> None:
 
 
 def _after_any_optimizer_step(*_: object) -> None:
-    if not torch.compiler.is_compiling():
-        for guard in list(_before_first_mix):
-            guard.require_exchanges()
+    if torch.compiler.is_compiling():
+        return  # The check would break the graph.
+
+    for guard in list(_before_first_mix):
+        guard.require_exchanges()

@@ -58,8 +58,9 @@ class Replica(nn.Module):
         self._timeout_s = timeout_s
 
         self._device = next(p.device for p in module.parameters() if p.requires_grad)
+        common_settings = {"wrapper": type(self).__name__, **(settings or {}), "rank weights": list(weights)}
         with blame(self.step, self._all_ranks):
-            start_from_rank_0(module, {"wrapper": type(self).__name__, **(settings or {})}, self._device, timeout_s)
+            start_from_rank_0(module, common_settings, self._device, timeout_s)
 
         self._lay_out(frozen_names={name for name, p in module.named_parameters() if not p.requires_grad})
         self.last_change = mark(self._device)

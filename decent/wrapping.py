@@ -1,9 +1,10 @@
 """The start of a Replica: checking that a module can be wrapped, and giving all ranks the same values."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import zip_longest
+from numbers import Real
 
 import torch
 from torch import Tensor, nn
@@ -33,6 +34,13 @@ def require_wrappable(module: nn.Module, timeout_s: float | None) -> None:
         raise ValueError("the module has no parameter that requires a gradient: unfreeze some before wrapping it")
     if len(devices) > 1:
         raise ValueError(f"the trainable parameters are on {' and '.join(sorted(devices))}: move them to one device")
+
+
+def require_valid_shares(shares: Sequence[float], world_size: int) -> None:
+    """Raise a ValueError unless there are no shares, or a positive one for each rank."""
+    are_positive = all(isinstance(share, Real) and share > 0 for share in shares)
+    if len(shares) not in (0, world_size) or not are_positive:
+        raise ValueError(f"shares = {shares!r} must have a positive batch size for each of the {world_size} ranks")
 
 
 def start_from_rank_0(

@@ -10,7 +10,7 @@ from torch import nn
 
 from decent import DecentDP, DiLoCo
 from tests.multirank.own_loop import WRAPPERS, adapter_net, loss_of, net, train
-from tests.multirank.workers import in_workers
+from tests.multirank.workers import in_workers, run_workers
 
 
 def update_through_data(module):
@@ -70,7 +70,6 @@ def test_loop_without_an_exchange_raises_within_five_steps():
         run(model, [model.mix, step, model.exchange], n_good_steps)
         with raises:
             run(model, [step], n_steps=5)
-        del model
 
     # The wrapper's forward() may not run at all.
     for forward_of in (lambda model: model.module, lambda model: torch.compile(model, backend="eager")):
@@ -132,8 +131,6 @@ WRONG_ARGUMENTS = [
     ("1.weight has no values yet", lambda wrap: wrap(half_on_meta())),
     ("timeout_s = 0 must be", lambda wrap: wrap(net(), timeout_s=0)),
     ("timeout_s = '60' must be", lambda wrap: wrap(net(), timeout_s="60")),
-    ("shares", lambda wrap: wrap(net(), shares=(1, 2, 3))),
-    ("shares", lambda wrap: wrap(net(), shares=(1, 0))),
     ("int3", lambda wrap: wrap(net(), comm_dtype="int3")),
     ("needs an optimizer", lambda wrap: wrap(net()).attach()),
     ("not a GradScaler", lambda wrap: wrap(net()).attach(torch.amp.GradScaler("cpu"))),
@@ -157,3 +154,14 @@ def test_argument_that_cannot_work_is_named_on_every_rank():
         [(name, value)] = options.items()
         with pytest.raises(ValueError, match=re.escape(f"{name} = {value!r} must be")):
             DiLoCo(net(), **options)
+
+
+def refuse_wrong_shares(wrap):
+    for shares in ((1, 2, 3), (1, 0)):
+        with pytest.raises(ValueError, match="a positive batch size for each of the 2 ranks"):
+            wrap(net(), shares=shares)
+
+
+@pytest.mark.parametrize("wrap", [DecentDP, DiLoCo])
+def test_wrong_shares_are_refused(launcher, wrap):
+    run_workers(launcher, 2, refuse_wrong_shares, wrap)
