@@ -157,8 +157,8 @@ def train(machine: agent.Machine, settings: Table, store_port: int) -> bool:
     arguments = [str(TRAIN_PY), str(settings_path)]
     try:
         agent.run_agent(machine, arguments, store_port=store_port, silence_limit_s=silence_limit_s)
-    except PeerError:
-        logger.warning(f"Lost the connection to {'a machine' if machine.is_first else machine.first_address}")
+    except PeerError as error:
+        logger.warning(f"Lost the connection to {'a machine' if machine.is_first else machine.first_address}: {error}")
         time.sleep(RETRY_S)
         return False
     return True

@@ -26,7 +26,7 @@ from loguru import logger
 from torch.distributed.elastic.agent.server.api import RunResult, WorkerGroup, WorkerSpec, WorkerState
 from torch.distributed.elastic.agent.server.local_elastic_agent import LocalElasticAgent
 from torch.distributed.elastic.multiprocessing.api import DefaultLogsSpecs, SignalException
-from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousHandler
+from torch.distributed.elastic.rendezvous import RendezvousError, RendezvousHandler, RendezvousInfo
 from torch.distributed.elastic.rendezvous.c10d_rendezvous_backend import C10dRendezvousBackend
 from torch.distributed.elastic.rendezvous.dynamic_rendezvous import DynamicRendezvousHandler, RendezvousTimeout
 
@@ -38,6 +38,8 @@ from decent.ranks.sockets import Inodes, fail_after_silence, recording_sockets, 
 from decent.ranks.waiting import run_interruptibly, start_daemon
 
 RUN_ID = "decent-join"
+FIRST_NODE = "0-first"
+ARRIVALS_KEY = "arrivals"
 MAX_NODES = 1024
 MAX_RESTARTS = 10**6
 
@@ -107,7 +109,7 @@ def run_agent(machine: Machine, arguments: list[str], *, store_port: int, silenc
             fail_after_silence(fd, 2 * silence_limit_s)  # This connection has data in flight.
 
         with _worker_environment(machine), _disconnecting_on_signal(store_sockets):
-            rendezvous = _create_rendezvous(machine, store, silence_limit_s)
+            rendezvous = Rendezvous.create(machine, store, silence_limit_s)
             result = cast(RunResult, _Agent(machine, arguments, rendezvous).run())
             if result.is_failed():
                 raise GaveUp(1)
@@ -139,23 +141,6 @@ def _worker_environment(machine: Machine) -> Generator[None]:
         os.environ.update(previous)
 
 
-def _create_rendezvous(machine: Machine, store: dist.Store, silence_limit_s: float) -> RendezvousHandler:
-    # torchrun ranks the nodes by their local_addr. The workers get the first machine's address from the WorkerSpec.
-    name = f"{0 if machine.is_first else 1}-{machine.address}"
-
-    return DynamicRendezvousHandler.from_backend(
-        RUN_ID,
-        store,
-        C10dRendezvousBackend(store, RUN_ID),
-        min_nodes=1,
-        max_nodes=MAX_NODES,
-        local_addr=name,
-        timeout=RendezvousTimeout(last_call=timedelta(seconds=LAST_CALL_S)),
-        keep_alive_interval=HEARTBEAT_S,
-        keep_alive_max_attempt=max(3, math.ceil(silence_limit_s / HEARTBEAT_S)),
-    )
-
-
 @contextmanager
 def _disconnecting_on_signal(sockets: Inodes) -> Generator[None]:
     """Shut down these connections when a signal arrives. Python handles it only once a blocked store call returns."""
@@ -174,6 +159,50 @@ def _disconnecting_on_signal(sockets: Inodes) -> Generator[None]:
     finally:
         signal.set_wakeup_fd(previous_fd)
         sender.close()
+
+
+class Rendezvous(DynamicRendezvousHandler):
+    """torchrun's c10d rendezvous, in which no round counts without the first machine.
+
+    A node whose heartbeat was late, after a stall or a suspend, is dropped from the round without being told. Newcomers
+    then find no round to wait for, and start their own. So they also count their arrivals, which the first machine sees.
+    """
+
+    _is_first: bool
+    _shared_store: dist.Store
+    _n_arrivals_seen = 0
+
+    @classmethod
+    def create(cls, machine: Machine, store: dist.Store, silence_limit_s: float) -> "Rendezvous":
+        # torchrun ranks the nodes by their local_addr. The workers get the real address from the WorkerSpec.
+        rendezvous = cls.from_backend(
+            RUN_ID,
+            store,
+            C10dRendezvousBackend(store, RUN_ID),
+            min_nodes=1,
+            max_nodes=MAX_NODES,
+            local_addr=FIRST_NODE if machine.is_first else f"1-{machine.address}",
+            timeout=RendezvousTimeout(last_call=timedelta(seconds=LAST_CALL_S)),
+            keep_alive_interval=HEARTBEAT_S,
+            keep_alive_max_attempt=max(3, math.ceil(silence_limit_s / HEARTBEAT_S)),
+        )
+        rendezvous._is_first = machine.is_first
+        rendezvous._shared_store = store
+        return rendezvous
+
+    def next_rendezvous(self) -> RendezvousInfo:
+        while True:
+            self._shared_store.add(ARRIVALS_KEY, 1)
+            round_ = super().next_rendezvous()
+            if round_.bootstrap_store_info and round_.bootstrap_store_info.master_addr == FIRST_NODE:
+                self._n_arrivals_seen = self._shared_store.add(ARRIVALS_KEY, 0)
+                return round_
+
+    def num_nodes_waiting(self) -> int:
+        n_waiting = super().num_nodes_waiting()
+        if self._is_first and not n_waiting:
+            return self._shared_store.add(ARRIVALS_KEY, 0) - self._n_arrivals_seen
+        return n_waiting
 
 
 class _Agent(LocalElasticAgent):
@@ -200,9 +229,6 @@ class _Agent(LocalElasticAgent):
         self._failure_times_s: list[float] = []
 
     def _start_workers(self, worker_group: WorkerGroup) -> dict[int, object]:
-        if worker_group.group_rank == 0 and not self._machine.is_first:
-            raise PeerError("the first machine was missing from the rendezvous")
-
         self._notes.remove(Note.OWN_ERROR)
         return super()._start_workers(worker_group)  # pyright: ignore[reportCallIssue]
 
