@@ -26,10 +26,7 @@ def log_method_and_model(world: World, cfg: Config, workers_per_node: int, gpt: 
     if train.transport == "host" and world.has_other_nodes and world.device.type == "cuda":
         logger.info("Transport: NCCL inside a node, gloo through host memory between nodes")
     if train.averages_moments and world.world_size > 1:
-        island_size = train.workers_per_island(workers_per_node)
-        period = len(plan_rounds(world.world_size, workers_per_node, island_size, train.topology))
-        n_fragments = count_moment_parts(train.average_moments_every, 1, period)
-        logger.info(f"Momentum averaging: up to 1/{n_fragments} of the momentum per step (topology period {period})")
+        logger.info(f"Momentum averaging: {_describe_momentum_averaging(world, cfg, workers_per_node)}")
 
     if train.backend_facts.gossips:
         warn_of_shared_cards(world.world_size, workers_per_node, cfg)
@@ -124,6 +121,19 @@ def _describe_backend(cfg: Config) -> str:
     details.append(train.backend_comm_dtype)
     details += [f"{key} {getattr(train, key)}" for key in train.backend_facts.keys]
     return f"{train.backend} ({', '.join(details)})"
+
+
+def _describe_momentum_averaging(world: World, cfg: Config, workers_per_node: int) -> str:
+    train = cfg.train
+    is_off_with_int1 = not train.optim.facts.shares_signs
+    if is_off_with_int1 and train.comm_dtype == "int1":
+        return f"off, because {train.optim.name} does not use it with int1"
+
+    island_size = train.workers_per_island(workers_per_node)
+    period = len(plan_rounds(world.world_size, workers_per_node, island_size, train.topology))
+    n_fragments = count_moment_parts(train.average_moments_every, 1, period)
+    exception = ", unless int1 is chosen" if is_off_with_int1 and train.comm_dtype == "auto" else ""
+    return f"up to 1/{n_fragments} of the momentum per step (topology period {period}){exception}"
 
 
 def _describe_workers(world: World, workers_per_node: int) -> str:
