@@ -1,0 +1,72 @@
+"""The benchmark of the codecs: all that an exchange computes for a whole model, without the network."""
+
+import argparse
+from collections.abc import Callable
+from functools import partial
+
+import torch
+from torch import Tensor
+
+from decent import World, build_topology
+from decent.codes import Codec, Fragment, ModuloInt8, ParameterCodec
+from decent.exchange import MIN_CHUNK_NUMEL
+from decent.signs import SignsWithFeedback
+from decent.topology import BLOCK, plan_group
+from scripts.lab.timing import Row, alternate, compare
+
+AverageChunk = Callable[[Codec, Tensor, Tensor, Tensor], None]
+
+
+def measure_codec(args: argparse.Namespace) -> list[Row]:
+    """Time staging, encoding, averaging and writing back all parameters, with each codec."""
+    device = World.from_env().device
+    chunk_size = MIN_CHUNK_NUMEL["nccl" if device.type == "cuda" else "gloo"]
+    x = 0.02 * torch.randn(-(-args.numel // BLOCK) * BLOCK, device=device)
+
+    pair = build_topology("exp", 2, 1)
+    int1 = SignsWithFeedback([plan_group(pair, 0, 0)], 0, [x], device)
+    variants = {
+        "int8": partial(_exchange, ModuloInt8(pair, [x]), _average_chunk, x, chunk_size),
+        "int1": partial(_exchange, int1, _average_chunk, x, chunk_size),
+    }
+    if args.compile:
+        compiled = partial(_average_chunk_compiled, torch.compile(_average_copy))
+        variants["int1, compiled"] = partial(_exchange, int1, compiled, x, chunk_size)
+    return compare(alternate(variants, args.rounds), base="int8")
+
+
+@torch.no_grad()
+def _exchange(codec: ParameterCodec, average_chunk: AverageChunk, x: Tensor, chunk_size: int) -> None:
+    """Do what decent/exchange.py does, with a peer whose messages are this worker's own."""
+    fragment = Fragment(0, slice(0, len(x)), round_=0)
+    staged = codec.stage(x, fragment, chunk_size, repeats=False)
+    side_info = staged.side_info
+    if isinstance(codec, ModuloInt8):
+        side_info = codec.agree_on_scales(fragment, [codec.bounds(fragment)] * 2)
+    assert side_info is not None
+
+    chunks = (staged.x.split(chunk_size), side_info.split(chunk_size // BLOCK, dim=1), staged.out.split(chunk_size))
+    for chunk, chunk_info, out in zip(*chunks, strict=True):
+        average_chunk(codec, chunk, chunk_info, out)
+    x.copy_(codec.commit(staged, fragment))
+
+
+def _average_chunk(codec: Codec, x: Tensor, side_info: Tensor, out: Tensor) -> None:
+    message = codec.encode(x, side_info)
+    codec.average(x, message, message.flip(0), side_info, 0.5, out=out)  # A compiler would drop equal messages.
+
+
+def _average_copy(codec: Codec, x: Tensor, side_info: Tensor) -> tuple[Tensor, Tensor]:
+    """Return the average and the new side information. Compiled code would copy the whole base of a view it changes."""
+    out = torch.empty_like(x)
+    side_info = side_info.clone()
+    _average_chunk(codec, x, side_info, out)
+    return out, side_info
+
+
+def _average_chunk_compiled(
+    average_copy: Callable[..., tuple[Tensor, Tensor]], codec: Codec, x: Tensor, side_info: Tensor, out: Tensor
+) -> None:
+    average, new_side_info = average_copy(codec, x.data, side_info.data)
+    out.copy_(average)
+    side_info.copy_(new_side_info)
