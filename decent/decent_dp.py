@@ -40,7 +40,7 @@ from decent.ranks.world import World
 from decent.replica import Replica
 from decent.signs import find_padding
 from decent.topology import Topology, build_topology, make_symmetric
-from decent.wrapping import require_wrappable
+from decent.wrapping import require_valid_shares, require_wrappable
 
 
 class DecentDP(Replica):
@@ -82,6 +82,7 @@ class DecentDP(Replica):
         if gossip_every != "auto":
             _require_count("gossip_every", gossip_every)
         _require_count("island_size", island_size)
+        require_valid_shares(shares, dist.get_world_size())
         requested = Setting(parse_comm_dtype(comm_dtype), gossip_every)
 
         world = World.from_env()
