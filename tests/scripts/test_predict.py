@@ -3,7 +3,7 @@
 import pytest
 
 from config import BACKENDS, load_config
-from decent.runtime_model import Method
+from decent.runtime_model import Cluster, Method
 from scripts import hardware, predict
 from tests.launcher import ROOT
 
@@ -92,3 +92,25 @@ def test_micro_batch_size_is_the_largest_that_fits(tmp_path, capsys):
     assert "does not fit" not in table
     assert predict.main([*arguments, "model.n_layers=480"]) == 0
     assert "does not fit in 40 GB of GPU memory: even a micro-batch size of 1" in capsys.readouterr().out
+
+
+@pytest.mark.parametrize(("gbit", "sends_signs"), [(25, False), (0.2, True)])
+def test_auto_takes_int1_without_muons_momentum_on_a_thin_link(gbit, sends_signs):
+    cfg = load_config(ROOT / "config/islands-gpt2-small.toml")
+    cluster, work = hardware.plan_work(cfg, MEASURED.model_copy(update={"bandwidth": gbit * 1e9 / 8}), 4, 4)
+    method = hardware.resolve_auto(cfg, hardware.configured_method(cfg, 4, 4), cluster, work)
+    assert method.sends_signs == sends_signs == (method.moments_every is None)
+    assert method.step_bytes(work, period=2) / cluster.bandwidth < 1.1 * (work.forward_s + work.backward_s)
+
+
+def test_memory_of_int1_grows_with_the_rounds_and_shrinks_with_the_island():
+    cfg = load_config(CONFIG)
+    _, work = hardware.plan_work(cfg, MEASURED, 4, 4)
+
+    def copies(n_nodes, island_size):
+        method = Method(island_size, 10**9, "exp", itemsize=hardware.ITEMSIZES["int1"])
+        with_peers = hardware.memory_bytes(cfg, method, work, 30, Cluster(n_nodes, island_size))
+        alone = hardware.memory_bytes(cfg, method, work, 30, Cluster(1, island_size))
+        return (with_peers - alone) / work.parameter_bytes
+
+    assert [copies(2, 1), copies(16, 1), copies(16, 4)] == pytest.approx([0.5, 2, 0.5])
