@@ -165,7 +165,7 @@ class Rendezvous(DynamicRendezvousHandler):
     """torchrun's c10d rendezvous, in which no round counts without the first machine.
 
     A node whose heartbeat was late, after a stall or a suspend, is dropped from the round without being told. Newcomers
-    then find no round to wait for, and start their own. So they also count their arrivals, which the first machine sees.
+    then find no round to wait for, and start their own. So they also count their arrivals for the first machine.
     """
 
     _is_first: bool
