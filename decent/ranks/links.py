@@ -14,7 +14,7 @@ from contextlib import suppress
 from typing import NamedTuple
 from weakref import WeakSet
 
-from decent.errors import UnreachableError
+from decent.errors import PeerError
 from decent.ranks.network import NETWORK_ADVICE, listening_address
 from decent.ranks.sockets import fail_after_silence
 from decent.ranks.store import AskAll, name_ranks
@@ -97,7 +97,7 @@ def _connect(rank: int, peer: int, address: str, port: int) -> socket.socket:
         link = socket.create_connection((address, port), CONNECT_TIMEOUT_S)
         link.sendall(rank.to_bytes(HELLO_BYTES))
     except OSError as error:
-        raise UnreachableError(
+        raise PeerError(
             f"at startup: cannot reach rank {peer} at {address} ({error.strerror or error}); "
             f"if it is running, {NETWORK_ADVICE}"
         ) from error
@@ -112,7 +112,7 @@ def _accept(server: socket.socket, peers: set[int]) -> dict[int, socket.socket]:
 
     while missing := peers - links.keys():
         if time.monotonic() > deadline_s:
-            raise UnreachableError(
+            raise PeerError(
                 f"at startup: no connection from {name_ranks(missing)}; if all are running, {NETWORK_ADVICE}"
             )
 

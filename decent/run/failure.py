@@ -36,11 +36,8 @@ def leave(world: World, error: BaseException) -> NoReturn:
     exit_code = getattr(error, "exit_code", 1)
     notes = Notes.of(world)
     torchrun_would_retry = world.restart_count < world.max_restarts
-
-    # A restart would repeat invalid input and an unreachable node, unless the node that is the cause leaves.
-    is_permanent = exit_code == 2 or isinstance(error, UnreachableError)
     another_node_leaves = is_caused_by_another_node(world, error, has_trained=bool(notes.read(Note.HAS_TRAINED)))
-    gives_up = is_permanent and not another_node_leaves
+    gives_up = _would_recur(world, error) and not another_node_leaves
 
     try:
         message = _explain(error)
@@ -57,6 +54,16 @@ def leave(world: World, error: BaseException) -> NoReturn:
         if gives_up and torchrun_would_retry and not is_started_by_join():  # `decent join` reads the note instead.
             os.kill(os.getppid(), signal.SIGTERM)
         os._exit(exit_code)
+
+
+def _would_recur(world: World, error: BaseException) -> bool:
+    """Return whether restarting the same nodes would only repeat an error."""
+    if isinstance(error, UnreachableError):
+        return not is_started_by_join()  # That has tested the network before, so this may be an outage.
+    if isinstance(error, torch.OutOfMemoryError | MemoryError):
+        established = world.established_ranks or ()
+        return bool(established) and world.rank not in established  # A newcomer's tries would keep the others waiting.
+    return getattr(error, "exit_code", 1) == 2
 
 
 def _report(world: World, error: BaseException, message: str, *, gives_up: bool) -> None:

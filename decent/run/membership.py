@@ -102,7 +102,9 @@ def agree_on_dataset(world: World, dataset: Dataset) -> dict[str, str]:
     if world.has_other_nodes or is_started_by_join():
         checksum = 0
         for split in ("train", "val"):
-            [(x, _)] = dataset.batches(split, range(1), slice(SAMPLE_SEQUENCES), SAMPLE_SEQUENCES, device=CPU)
+            # Unlike the training batches, those of the evaluation do not depend on train.sampling.
+            rows = slice(SAMPLE_SEQUENCES)
+            [(x, _)] = dataset.batches(split, range(1), rows, SAMPLE_SEQUENCES, device=CPU, evaluation=True)
             checksum = zlib.crc32(x.numpy().tobytes(), checksum)
         facts["the checksum of a sample of the dataset"] = f"{checksum:08x}"
 
