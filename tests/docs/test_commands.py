@@ -15,10 +15,11 @@ from tests.scripts.test_plot import write_run
 
 NOT_RUN = {
     r"sbatch |-A <project>|cluster\.toml|profile_cluster": "needs a cluster",
-    r"--nnodes=2|netlab\.py": "needs several machines, or root",
+    r"--nnodes=2|netlab\.py|lab\.changing_link|decent join|join\.py": "needs several machines, or root",
     r"openwebtext/prepare\.py( --num-proc 16)?$|--hub |openai-community": "needs the Hugging Face hub",
     r"^python train\.py config/gpt2-small|nproc_per_node=gpu|test_gpu": "needs a GPU",
-    r"quickstart\.sh|config/(quickstart|finetune)|test\.sh|bench\.py|\.ci/run|(study|muon)\.toml$": "takes minutes",
+    r"quickstart\.sh|config/(quickstart|finetune)|test\.sh|bench\.py|\.ci/run|(study|muon|thin)\.toml$": "takes minutes",
+    r"examples/": "tests/test_installed.py runs the examples",
     r"lab\.recovery": "takes a quarter of an hour",
     r"^pip install \.|^decent ": "tests/test_installed.py tries it in an environment of its own",
     r"test_slurm|^pytest |^\. |^mkdir ": "belongs to another command",
