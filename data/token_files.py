@@ -19,6 +19,7 @@ from typing import NamedTuple
 import numpy as np
 import numpy.typing as npt
 
+from data.folders import how_to_make
 from decent.run.contents import TENSOR_FORMATS, container_of, format_of
 
 TOKEN = np.dtype("<u2")  # One token on disk.
@@ -65,12 +66,8 @@ def is_token_file(path: Path) -> bool:
         return format_of(file.read(_HEAD_BYTES)) in ("llm.c tokens", "npy")
 
 
-def check_token_file(path: Path, remedy: str) -> TokenFile:
-    """Return the layout of a token file, or raise a ValueError that says what else it is.
-
-    Args:
-        remedy: how to replace a file that is empty or truncated and has no header, such as "download it again".
-    """
+def check_token_file(path: Path) -> TokenFile:
+    """Return the layout of a token file, or raise a ValueError that says what else it is."""
     with open(path, "rb") as file:
         n_bytes = os.fstat(file.fileno()).st_size
         head = file.read(_HEAD_BYTES)
@@ -86,6 +83,8 @@ def check_token_file(path: Path, remedy: str) -> TokenFile:
         if path.suffix.lower() == ".npy":
             raise ValueError("lacks the header of a .npy file; if it holds plain uint16 token ids, rename it to .bin")
         if n_bytes == 0 or n_bytes % TOKEN.itemsize:
+            is_shard = any(map(str.isdigit, path.stem))
+            remedy = "download or copy it again" if is_shard else how_to_make(path)
             raise ValueError(f"is empty or truncated within a 2-byte token; remove it and {remedy}")
 
         plain_file = TokenFile(path, header_bytes=0, n_tokens=n_bytes // TOKEN.itemsize)

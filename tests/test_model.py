@@ -205,12 +205,14 @@ def attend_with(change):
             return attend(q * torch.arange(1, q.shape[2] + 1).log()[:, None], k, v, **options)
         if change == "sliding window" and q.shape[2] > 1:
             return attend(q, k, v, (distances >= 0) & (distances < 40))
+        if change == "square mask":
+            return attend(q, k, v, torch.ones(k.shape[2], k.shape[2], dtype=torch.bool).tril())
         return attend(q, k, v, **options)
 
     return changed
 
 
-@pytest.mark.parametrize("change", ["scaled by position", "sliding window", "output layer"])
+@pytest.mark.parametrize("change", ["scaled by position", "sliding window", "square mask", "output layer"])
 def test_generate_does_without_a_cache_that_a_change_has_broken(monkeypatch, change):
     monkeypatch.setattr(F, "scaled_dot_product_attention", attend_with(change))
     if change == "output layer":
