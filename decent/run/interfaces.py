@@ -52,6 +52,7 @@ class Dataset(Protocol):
         size: int,
         *,
         device: torch.device,
+        evaluation: bool = False,
         position: int | None = None,
         stage: int = 0,
     ) -> Iterator[tuple[Tensor, Tensor]]: ...
