@@ -58,7 +58,9 @@ def _permute(indices: Numbers, round_keys: Numbers, n: int) -> Numbers:
     while pending.any():
         left, right = np.divmod(permuted[pending], side)
         for key in round_keys:
-            left, right = right, (left + _hash(right ^ key) % side) % side
+            shifted_left = (left + _hash(right ^ key) % side) % side
+            left = right
+            right = shifted_left
 
         permuted[pending] = left * side + right
         pending = permuted >= n

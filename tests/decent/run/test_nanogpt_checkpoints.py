@@ -96,3 +96,14 @@ def test_other_objects_are_still_refused(tmp_path, refusal):
     assert "save only model.state_dict()" in refusal(sample.main, tmp_path / "model_1.pt")
     assert not (tmp_path / "ran").exists()
     assert not [entry for entry in torch.serialization.get_safe_globals() if "GPTConfig" in str(entry)]
+
+
+def test_run_starts_from_a_checkpoint_of_build_nanogpt(launcher, tmp_path):
+    ours = save_model(tmp_path / "ours.pth", vocab_size=300).state_dict()
+    torch.save({"model": theirs(ours), "config": GPTConfig()}, tmp_path / "model_19072.pt")
+
+    sizes = ("model.n_layers=2", "model.n_heads=2", "model.n_embd=8", "model.vocab_size=300")
+    options = (*sizes, f"train.context_length={CONTEXT}")
+    runs = [launcher.run(*options, f"init_from={tmp_path / name}", code=0) for name in ("ours.pth", "model_19072.pt")]
+    assert runs[0].metrics[0]["step"] == 0
+    assert runs[0].metrics[0]["val_loss"] == runs[1].metrics[0]["val_loss"]
