@@ -79,6 +79,7 @@ class AutoTuner:
         latency_s, probed_transfer_s = self.pace.link
         link = Link(latency_s, probed_transfer_s * self._parameter_bytes(comm_dtype) / self._probed_bytes)
         self._log_every(f"chose {gossip_every}", gossip_every, link, self.pace.compute_s)
+        self._warn_if_too_thin(gossip_every)
         return comm_dtype, gossip_every
 
     def keep(self, saved_every: int) -> int:
@@ -93,9 +94,16 @@ class AutoTuner:
             self._tracker.forget()
 
     def exchange_started(self, step: int, gossip_every: int, moments: Moments | None) -> None:
-        if self._tracker is not None:
-            _, round_ = choose_part(step, count_parts(gossip_every, self._exchange.comm_dtype))
-            self._tracker.exchange_started(Sent(round_, self._fraction_sent(gossip_every, moments)))
+        if self._tracker is None:
+            return
+        n_fragments = count_parts(gossip_every, self._exchange.comm_dtype)
+        _, round_ = choose_part(step, n_fragments)
+
+        # Fragments differ in size, and int8 leaves out blocks for a while after gossip_every has changed.
+        planned = self._fraction_sent(gossip_every, moments)
+        actual = planned - 1 / n_fragments + self._exchange.share_in_flight
+        is_representative = actual > planned / 4
+        self._tracker.exchange_started(Sent(round_, actual if is_representative else 0.0))
 
     def compute_ended(self) -> None:
         if self._tracker is not None:
@@ -111,6 +119,8 @@ class AutoTuner:
         new_every = follow_link(gossip_every, link, compute_s, lambda k: self._fraction_sent(k, moments))
         if not 1 / LOGGED_CHANGE < new_every / self._logged_every < LOGGED_CHANGE:
             self._log_every(f"changed from {self._logged_every} to {new_every}", new_every, link, compute_s)
+        if gossip_every <= MANY_FRAGMENTS:
+            self._warn_if_too_thin(new_every)
         return new_every
 
     def _smallest_every(self, comm_dtype: torch.dtype | None, moments: Moments | None) -> int:
@@ -150,7 +160,9 @@ class AutoTuner:
             f'gossip_every = "auto" {what}: forward and backward take {1e3 * compute_s:,.0f} ms, and exchanging all '
             f"parameters would take {1e3 * link.transfer_s:,.0f} ms plus a latency of {1e3 * link.latency_s:,.0f} ms"
         )
-        if gossip_every > MANY_FRAGMENTS:
+
+    def _warn_if_too_thin(self, gossip_every: int) -> None:
+        if self._logs and gossip_every > MANY_FRAGMENTS:
             could_send_less = INT1 not in self.codecs
             logger.warning(
                 f"The link is too thin for the workers to stay together: each parameter is averaged only once in "

@@ -99,6 +99,11 @@ class Instant:
             self._event = torch.cuda.Event(enable_timing=True)
             self._event.record(torch.cuda.current_stream(device))
 
+    def wait(self) -> None:
+        """Wait until the device has reached this instant."""
+        if self._event is not None:
+            wait_for_gpu(self._event.query, timeout_s=None)
+
     def seconds_since(self, earlier: "Instant") -> float:
         """Return the time between two instants of one device, which must have reached both."""
         if self._event is None or earlier._event is None:

@@ -240,7 +240,7 @@ class DecentDP(Replica):
 
         self.wait()  # The exchange updates int8's state.
         state["past"] = self._exchange.state()
-        if self._exchange.covers_all_parameters:
+        if self._exchange.share_in_flight == 1:
             state["past"]["averages"] = []  # Restarting the exchange recomputes all of them.
         return state
 
@@ -263,7 +263,7 @@ class DecentDP(Replica):
         if saved_codec_state:
             self._exchange.restore(saved_codec_state, self.step, count_parts(self.gossip_every or 1, self.comm_dtype))
         else:
-            self._restart_codec()
+            self._restart_codec_from_mean()
 
         if same_fragments and self.step > 0:
             self._start(repeats=bool(saved_codec_state))
@@ -319,10 +319,10 @@ class DecentDP(Replica):
     def _buffers_changed(self) -> None:
         self._exchange.buffers = self._flat
         self._start_over()
-        self._restart_codec()
+        self._restart_codec_from_mean()
 
     def _start_over(self) -> None:
-        """Discard the codec's state, and whatever "auto" has chosen."""
+        """Return to the state of a new wrapper: the first codec, and nothing chosen by "auto"."""
         self._use_codec(first_codec(self._requested.comm_dtype, self._requested_topology))
         if self._tuner is not None:
             self._tuner.forget()
@@ -340,7 +340,7 @@ class DecentDP(Replica):
         if self.topology.rounds != previous_rounds:
             World.from_env().run_with_timeout(self._connect, self._timeout_s)
 
-    def _restart_codec(self) -> None:
+    def _restart_codec_from_mean(self) -> None:
         """Make the global mean the reference that all ranks share, if the codec needs one."""
         if self._exchange.code.is_stateful:
             global_mean = [buffer.clone() for buffer in self._flat]

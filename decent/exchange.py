@@ -78,8 +78,11 @@ class Handshake:
         self.ended: Instant | None = None
         self.values = [local]  # After wait(), those of each peer follow.
         self._swaps = swaps
+        if not swaps:
+            self.wait()
 
     def wait(self) -> None:
+        """Wait for the peers' values, and note the time. Later calls do nothing."""
         if self.ended is None:
             self.values += [swap.wait() for swap in self._swaps]
             self.ended = Instant(self.values[0].device)
@@ -167,9 +170,9 @@ class Exchange:
             self.code = Cast(self.comm_dtype)
 
     @property
-    def covers_all_parameters(self) -> bool:
-        """Whether the exchange in flight averages the whole of every buffer."""
-        return sum(len(self._view(fragment)) for fragment in self._fragments) == sum(map(len, self.buffers))
+    def share_in_flight(self) -> float:
+        """The fraction of the parameters that the exchange in flight averages."""
+        return sum(len(self._view(fragment)) for fragment in self._fragments) / sum(map(len, self.buffers))
 
     def state(self) -> CodecState:
         """Return the codec's state for restore(). In int8, the exchange in flight must have been waited for."""
@@ -330,7 +333,7 @@ class Exchange:
 
             # Send the handshake, and post all other receives behind it.
             handshake = self._shake_hands(group)
-            pipeline.add(handshake.wait)
+            pipeline.add(handshake.wait)  # int8 waits for it earlier.
             momentum = self._expect_momentum(momentum_group)
             transfers = [self._expect(group, self.code, staged.x, staged.out) for staged in self._staged]
 
@@ -359,7 +362,7 @@ class Exchange:
             wait_for_all([self._process_group(ranks).allreduce(local, dist.ReduceOp.MAX)])
             self._in_flight_traffic.count_all_reduce(local.nbytes, len(ranks))
 
-        # In a directed round, the scales of both directions are needed. In a pair, they are the same.
+        # Get the values of the rank that this one sends to. In a directed round, get its source's values too.
         swaps = []
         if group.send_to is not None and group.receive_from is not None:
             allocate = partial(torch.empty_like, local)
@@ -379,12 +382,12 @@ class Exchange:
 
         handshake.wait()
         n_blocks = [len(staged.x) // BLOCK for staged in self._staged]
-        bounds_by_fragment = torch.stack(handshake.values).split(n_blocks, dim=1)
+        bounds_by_fragment = torch.stack(handshake.values).split(n_blocks, dim=1)  # each (1 + peers, blocks)
 
         side_info = []
         for fragment, bounds in zip(self._fragments, bounds_by_fragment, strict=True):
             scales = self.code.agree_on_scales(fragment, bounds.unbind())
-            if scales is not None:
+            if scales is not None:  # (peers, blocks) -> (peers, blocks of this rank's shard)
                 scales = scales.view(len(scales), len(group.shard_owners), -1)[:, self._shard_index(group)]
             side_info.append(scales)
         return side_info

@@ -12,6 +12,7 @@ from timing exchanges of growing size before training. After that, the real exch
 import math
 import statistics
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -37,13 +38,13 @@ REPEATS = 2
 SAFETY_MARGIN = 0.1  # the fraction of the compute time that stays unused, since steps vary
 MIN_TRANSFER = 0.2  # Where latency fills the step, the transfer may still add this fraction to it.
 
-WINDOW = 8  # steps
+WINDOW = 8  # steps, or two periods of the topology if that is more
 TOO_LONG = 1.15  # k rises if the transfer takes this many times its budget.
 TOO_SHORT = 0.75  # k falls if a smaller value would use at most this fraction of the budget.
 MAX_SPEEDUP = 4  # A short transfer is a poor measure of the bandwidth, so k falls by at most this factor at a time.
 
 Times = list[tuple[float, float]]  # increasing fractions of the parameters, each with the seconds to exchange it
-FractionSent = Callable[[int], float]  # the bytes of a step for a given k, as a fraction of all parameters
+FractionSent = Callable[[int], float]  # a step's bytes for a given k, momentum included, over those of all parameters
 
 
 class Link(NamedTuple):
@@ -65,7 +66,7 @@ class Sent(NamedTuple):
     """What a step has sent. It is the same on all ranks."""
 
     round_: int
-    fraction: float
+    fraction: float  # as in FractionSent; 0 if the step says nothing about the bandwidth
 
 
 class Pace:
@@ -110,7 +111,7 @@ class Pace:
         self.began_s = None
 
     def choose(self, share_of: FractionSent) -> int:
-        """Stop the clock if it is running, and return gossip_every."""
+        """Return gossip_every. The first call after begin() stops the clock, and is a collective."""
         if self.is_timing:
             self.compute_s = max(self._world.all_gather(self._stop()))
         return smallest_every(self._times, self.compute_s, share_of)
@@ -126,6 +127,8 @@ class Pace:
     def _time_slowest_round(self, exchange: Exchange, period: int, n_fragments: int) -> float:
         local_times_s = []
         for round_ in [*range(period)] * REPEATS:
+            if period > 1:
+                self._world.barrier()  # A rank that had no peer in the previous round is early.
             self.begin()
             exchange.start(round_ * n_fragments, n_fragments)
             exchange.drop()
@@ -169,13 +172,15 @@ class LinkTracker:
         # A GPU may still be computing this step, so use the compute time of the previous one.
         if self._last_compute is not None:
             last_began, last_ended = self._last_compute
+            last_ended.wait()
             self._samples.append(Sample(*self._exchange.timing(), last_ended.seconds_since(last_began)))
             self._sent.append(sent)
         self._last_compute = (began, ended)
 
     def poll(self) -> tuple[Link, float] | None:
         """Return the link and the compute time once per window, and None in between. A collective."""
-        if len(self._samples) < WINDOW or self._group is None:
+        window = max(WINDOW, 2 * self._exchange.topology.period)
+        if len(self._samples) < window or self._group is None:
             return None
 
         last_report = self._report
@@ -185,6 +190,9 @@ class LinkTracker:
 
         work, samples, sent = last_report
         wait_for_work(work)
+        if not any(step.fraction for step in sent):
+            return None
+
         needs_bounds = isinstance(self._exchange.code, ModuloInt8)
         return estimate(samples.numpy(), sent, self._exchange.topology, needs_bounds=needs_bounds)
 
@@ -236,27 +244,29 @@ def estimate(
     handshakes_s, transfers_s, computes_s = samples.transpose(2, 0, 1)
 
     # A rank's handshake includes its wait for a late peer. The last rank of a group sees the latency alone.
-    round_trips_s = []
-    slowest_transfers_s = []
-    for step, (round_, _) in enumerate(sent):
+    steps_by_round: dict[int, list[tuple[float, float, float]]] = defaultdict(list)
+    for step, (round_, fraction) in enumerate(sent):
         groups = [list(group) for group in set(topology.rounds[round_ % topology.period])]
-        round_trips_s.append(max(handshakes_s[group, step].min() for group in groups))
-        slowest_transfers_s.append(max(transfers_s[group, step].mean() for group in groups))
+        round_trip_s = max(handshakes_s[group, step].min() for group in groups)
+        transfer_s = max(transfers_s[group, step].mean() for group in groups)
+        if fraction > 0:
+            steps_by_round[round_ % topology.period].append((round_trip_s, transfer_s, fraction))
 
-    # Rounds may use different links. The upper quartile follows the slower ones, and ignores a hiccup.
-    round_trip_s = _upper_quartile(round_trips_s)
-    extra_latency_s = round_trip_s / 2 if needs_bounds else 0.0
-    whole_transfers_s = [
-        max(0.0, seconds - extra_latency_s) / fraction
-        for seconds, (_, fraction) in zip(slowest_transfers_s, sent, strict=True)
-    ]
+    # Rounds may use different links, and the slowest counts. Within a round, the upper quartile ignores a hiccup.
+    links = []
+    for steps in steps_by_round.values():
+        round_trip_s = _upper_quartile([round_trip_s for round_trip_s, _, _ in steps])
+        extra_latency_s = round_trip_s / 2 if needs_bounds else 0.0
+        whole_transfers_s = [max(0.0, transfer_s - extra_latency_s) / fraction for _, transfer_s, fraction in steps]
+        links.append(Link(round_trip_s + extra_latency_s, _upper_quartile(whole_transfers_s)))
+    slowest = Link(max(link.latency_s for link in links), max(link.transfer_s for link in links))
 
     compute_s = max(statistics.median(rank_times_s) for rank_times_s in computes_s.tolist())
-    return Link(round_trip_s + extra_latency_s, _upper_quartile(whole_transfers_s)), compute_s
+    return slowest, compute_s
 
 
 def _upper_quartile(values: list[float]) -> float:
-    return float(sorted(values)[(3 * len(values) - 1) // 4])
+    return float(sorted(values)[3 * (len(values) - 1) // 4])
 
 
 def transfer_budget_s(link: Link, compute_s: float) -> float:
@@ -277,6 +287,8 @@ def smallest_every(times: Times, compute_s: float, share_of: FractionSent) -> in
 def follow_link(gossip_every: int, link: Link, compute_s: float, fraction_sent: FractionSent) -> int:
     """Return the k to continue with. It stays as it is, unless that is clearly too small or too large."""
     budget_s = transfer_budget_s(link, compute_s)
+
+    # A smaller k would overrun the budget, and a larger one would waste it.
     at_least = _smallest_within(TOO_LONG * budget_s, link, fraction_sent)
     at_most = _smallest_within(TOO_SHORT * budget_s, link, fraction_sent)
     if at_least <= gossip_every <= at_most:

@@ -92,7 +92,7 @@ class SignRounding:
         q = _signs(y - reference, SIGN_GROUP)
 
         # The reference moves by B Q, with weights of 8 bits.
-        mean = (b * 256).round() / 256 @ q
+        mean = (b * 256).round(decimals=6).round() / 256 @ q
         reference.copy_(mean.float() + reference)
         return y + b @ q - q
 

@@ -68,6 +68,9 @@ def exchange_bytes(cfg: Config, parameter_bytes: int, world_size: int = 2, local
 
     # "auto" begins with the state of int8, and may replace it with that of int1, which may be larger.
     if train.comm_dtype == "auto":
-        n_rounds = max(3, (world_size // island_size - 1).bit_length())  # enough for every built-in topology
-        copies += max(0.0, n_rounds * 0.5 / island_size - 1)
+        n_islands = world_size // island_size
+        n_rounds = max(3, (n_islands - 1).bit_length())  # A ring has up to 3 rounds, and exp has log2(islands).
+        int1_copies = n_rounds * 0.5 / island_size  # one 16-bit shard per round
+        int8_copies = 1
+        copies += max(0.0, int1_copies - int8_copies)
     return int(copies * parameter_bytes)

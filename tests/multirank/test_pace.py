@@ -1,6 +1,7 @@
 """The choices of gossip_every = "auto" and comm_dtype = "auto", and that making them explicit reproduces the run."""
 
 import copy
+from types import SimpleNamespace
 from unittest.mock import patch
 
 import numpy as np
@@ -11,7 +12,7 @@ from hypothesis import strategies as st
 from loguru import logger
 from torch import nn
 
-from decent import DecentDP, World, build_topology, pace
+from decent import DecentDP, World, background, build_topology, exchange, pace, pipeline
 from decent.codes import INT1
 from decent.exchange import Exchange, Timing
 from decent.pace import WINDOW, Link, Sent, estimate, follow_link, smallest_every
@@ -83,6 +84,55 @@ def test_estimate_finds_the_slowest_link_and_ignores_a_late_peer_and_a_hiccup(ne
     assert compute_s == 0.4
 
 
+def test_estimate_follows_a_slow_round_that_is_rare():
+    """On two nodes with eight workers each, only one of exp's four rounds crosses the network."""
+    sent = [Sent(round_=step, fraction=0.1) for step in range(WINDOW)]
+    samples = np.tile([0.0, 0.001, 0.3], (16, WINDOW, 1))
+    samples[:, 3::4, :2] = [0.05, 0.5]
+    link, _ = estimate(samples, sent, build_topology("exp", 16, 8), needs_bounds=False)
+    assert link == pytest.approx((0.05, 5))
+
+
+@in_workers(4)
+def test_blocks_that_sit_out_do_not_make_the_link_look_faster():
+    """Every exchange is given the time of the bytes that it really sends."""
+
+    def timing(self):
+        return Timing(0, 20 * self.share_in_flight)
+
+    with patch.object(pace, "smallest_every", return_value=12), patch.object(Exchange, "timing", timing):
+        model = DecentDP(nn.Linear(512, 512, bias=False), "exp", comm_dtype="int8", gossip_every="auto")
+        with patch.object(pace, "Instant") as instant:
+            instant.return_value.seconds_since.return_value = 1.0  # the compute time
+            history = []
+            for step in range(1, 10 * WINDOW):
+                train(model, step)
+                history.append(model.gossip_every)
+    assert set(history) == {None, 12, 23}
+    assert history[-1] == 23
+
+
+@in_workers(3)
+def test_time_of_an_all_reduce_counts_as_transfer_and_not_as_latency():
+    model = DecentDP(linear(), "complete", gossip_every="auto")
+    train(model, 2)
+    model.mix()
+
+    # Each all-reduce takes one tick of the clock: first the handshake's, and then that of the parameters.
+    clock = SimpleNamespace(ticks=0)
+
+    def wait_for_all(works):
+        clock.ticks += 1
+        pipeline.wait_for_all(works)
+
+    with patch.object(exchange, "wait_for_all", wait_for_all), patch.object(background, "time") as fake_time:
+        fake_time.perf_counter = lambda: clock.ticks
+        model.gossip_every = 1
+        model.exchange()
+        model.wait()
+    assert model._exchange.timing() == (1, 1)
+
+
 def linear():
     torch.manual_seed(0)
     return nn.Linear(103, 103, bias=False)
@@ -104,12 +154,12 @@ def test_all_ranks_follow_a_link_that_only_one_pair_sees_change():
 
     for comm_dtype in ("int8", "int1"):
         with patch.object(pace, "smallest_every", return_value=2):
-            model = DecentDP(linear(), "ring", comm_dtype=comm_dtype, gossip_every="auto")
+            model = DecentDP(nn.Linear(384, 384, bias=False), "ring", comm_dtype=comm_dtype, gossip_every="auto")
             train(model, 2)
 
         history = []
-        for whole_s in [1.5] * 3 * WINDOW + [60] * 3 * WINDOW + [4] * 5 * WINDOW:
-            timing = Timing(0, whole_s / model.gossip_every if rank < 2 else 0)
+        for whole_s in [1.5] * 3 * WINDOW + [60] * 3 * WINDOW + [4] * 9 * WINDOW:
+            timing = Timing(0, whole_s * model._exchange.share_in_flight if rank < 2 else 0)
             with patch.object(Exchange, "timing", return_value=timing), patch.object(pace, "Instant") as instant:
                 instant.return_value.seconds_since.return_value = 1.0  # the compute time
                 if not history:
