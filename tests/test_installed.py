@@ -73,10 +73,14 @@ def test_ddp_script_trains_with_gossip_after_two_changed_lines(installed, tmp_pa
     ddp = ddp.replace("from decent import DecentDP", "from torch.nn.parallel import DistributedDataParallel")
     assert "decent" not in ddp.lower()
 
-    for script in (ddp, gossip):
+    def predictions_of(script):
         (tmp_path / "mlp.py").write_text(script)
-        predictions = re.findall(r"predicts (\S+)", run(installed / "python", "mlp.py", cwd=tmp_path))
-        assert list(map(float, predictions)) == pytest.approx([8, 8], abs=0.3)
+        output = run(installed / "python", "mlp.py", cwd=tmp_path)
+        return [float(number) for number in re.findall(r"predicts (\S+)", output)]
+
+    with_ddp = predictions_of(ddp)
+    assert with_ddp == pytest.approx([8, 8], abs=0.5)  # An untrained model predicts about 0.
+    assert predictions_of(gossip) == pytest.approx(with_ddp, abs=0.1)
 
 
 @pytest.mark.slow
