@@ -15,7 +15,7 @@ import subprocess
 import sys
 import sysconfig
 import tempfile
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -25,6 +25,7 @@ import torch
 from torch import Tensor
 
 from data.loader import TokenDataset
+from data.sampling import Sampling
 from data.sotu.prepare import read_addresses
 from data.tokenizer import gpt2_encoding
 from scripts.lab.timing import Row, alternate, compare
@@ -53,11 +54,16 @@ def measure_loader(args: argparse.Namespace) -> list[Row]:
             tokens = np.random.default_rng(0).integers(0, QUICKSTART_VOCAB_SIZE, n_tokens, dtype=np.uint16)
             tokens.tofile(directory / f"{split}.bin")
 
-        dataset = TokenDataset(directory, CONTEXT_LENGTH, seed=42)
-        steps = itertools.count()
+        def loader(data_dir: Path, sampling: Sampling = "random") -> Callable[[], object]:
+            dataset = TokenDataset(data_dir, CONTEXT_LENGTH, seed=42, sampling=sampling)
+            steps = itertools.count()
+            return lambda: dataset.batch("train", next(steps), slice(ROWS), GLOBAL_BATCH_SIZE)
+
         variants = {
             "nanoGPT": partial(nanogpt_get_batch, directory / "train.bin"),
-            "ours": lambda: dataset.batch("train", next(steps), slice(ROWS), GLOBAL_BATCH_SIZE),
+            "ours": loader(directory),
+            "ours, epochs": loader(directory, "epochs"),
+            "ours, 100 shards": loader(_write_shards(directory, n_shards=100)),
         }
         # The long warm-up brings the file's pages into memory.
         times_s = alternate(variants, args.rounds, per_block=100, warm_ups=30)
@@ -66,6 +72,18 @@ def measure_loader(args: argparse.Namespace) -> list[Row]:
         if args.steps:
             rows.append(_measure_data_wait(directory, n_workers=args.workers, n_steps=args.steps))
         return rows
+
+
+def _write_shards(directory: Path, n_shards: int) -> Path:
+    """Copy the dataset in a directory into shards of build-nanogpt's format, and return their directory."""
+    shards_dir = directory / f"{n_shards}-shards"
+    shards_dir.mkdir()
+    shutil.copy(directory / "val.bin", shards_dir)
+
+    tokens = np.memmap(directory / "train.bin", np.uint16, "r")
+    for number, shard in enumerate(np.array_split(tokens, n_shards)):
+        np.save(shards_dir / f"train_{number}.npy", shard)
+    return shards_dir
 
 
 def _measure_data_wait(directory: Path, *, n_workers: int, n_steps: int) -> Row:
