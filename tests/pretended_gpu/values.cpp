@@ -1,7 +1,7 @@
 // A mock GPU for torch's CPU build that computes real values with the CPU's kernels. values.py builds and loads it.
 //
 // KIND is CUDA or MPS. The mock refuses what such a device refuses: operations that mix devices, and on MPS float64,
-// asynchronous copies and other threads. An asynchronous copy to the host holds garbage until the next synchronization.
+// asynchronous copies and other threads. An asynchronous copy to the host arrives only at the next synchronization.
 #include <ATen/ATen.h>
 #include <ATen/CPUGeneratorImpl.h>
 #include <ATen/EmptyTensor.h>
@@ -156,7 +156,7 @@ static Tensor& copy_into(Tensor& destination, const Tensor& source, bool non_blo
   if (destination.is_cpu() && non_blocking) {
     std::lock_guard lock(copies_mutex);
     copies_in_flight.emplace_back(destination.detach(), host_view(source).clone());
-    return destination.fill_(destination.is_floating_point() ? Scalar(NAN) : Scalar(1));
+    return destination;
   }
 
   if (destination.is_cpu()) synchronize();

@@ -11,15 +11,14 @@ The fixtures `cuda_launcher` and `mps_launcher` do the first two, and a worker d
 """
 
 import ctypes
-import hashlib
-import importlib.metadata
-import importlib.util
 import os
-import subprocess
 import threading
+import time
 from contextlib import nullcontext
 from pathlib import Path
 from typing import Any, Literal
+
+from tests.pretended_gpu import native
 
 Kind = Literal["cuda", "mps"]
 
@@ -30,27 +29,12 @@ _library: ctypes.CDLL  # load() sets it.
 
 
 def build(kind: Kind) -> Path:
-    """Return the compiled mock. It is cached, because compiling takes half a minute."""
-    digest = hashlib.sha256(SOURCE.read_bytes() + importlib.metadata.version("torch").encode()).hexdigest()
-    library = SOURCE.parent / "__pycache__" / f"{kind}-{digest[:16]}.so"
-    if library.exists():
-        return library
-
-    library.parent.mkdir(exist_ok=True)
-    unfinished = library.with_suffix(f".{os.getpid()}.tmp")
-    options = ["-std=c++20", "-shared", "-fPIC", f"-DKIND={kind.upper()}", f"-DIS_MPS={int(kind == 'mps')}"]
-    paths = ["-I", _torch_dir() / "include", "-L", _torch_dir() / "lib"]
-    subprocess.run(["g++", *options, *paths, "-o", unfinished, SOURCE, "-lc10", "-ltorch_cpu"], check=True)
-    return unfinished.replace(library)
+    return native.build(SOURCE, kind, f"-DKIND={kind.upper()}", f"-DIS_MPS={int(kind == 'mps')}")
 
 
 def load(library: str) -> None:
-    """Register the mock with torch's libraries, which look for a GPU only once, while torch is imported."""
     global _library
-    ctypes.CDLL(str(_torch_dir() / "lib/libtorch_global_deps.so"), mode=ctypes.RTLD_GLOBAL)
-    for name in ("libc10.so", "libtorch_cpu.so"):
-        ctypes.CDLL(str(_torch_dir() / "lib" / name))
-    _library = ctypes.CDLL(library)
+    _library = native.load(library)
 
 
 def plug_in(kind: Kind, *, has_bfloat16: bool = False) -> None:
@@ -69,7 +53,7 @@ def plug_in(kind: Kind, *, has_bfloat16: bool = False) -> None:
 
 
 class Stream:
-    """A CUDA stream or event. Kernels run at once, and asynchronous copies arrive when the host asks for them."""
+    """A CUDA stream. Kernels run at once, and asynchronous copies arrive when the host asks for them."""
 
     def __init__(self, *_: Any, **__: Any) -> None: ...
 
@@ -80,18 +64,20 @@ class Stream:
         self.synchronize()
         return True
 
-    def record_event(self) -> "Stream":
-        return self
+    def record_event(self) -> "Event":
+        return Event()
 
     def wait_stream(self, *_: Any) -> None: ...
 
-    wait_event = record = wait_stream
+    wait_event = wait_stream
 
 
-def _torch_dir() -> Path:
-    spec = importlib.util.find_spec("torch")
-    assert spec is not None
-    return Path(str(spec.origin)).parent
+class Event(Stream):
+    def record(self, *_: Any) -> None:
+        self._time_s = time.perf_counter()
+
+    def elapsed_time(self, end: "Event") -> float:
+        return 1000 * (end._time_s - self._time_s)
 
 
 def _mock_generator(kind: Kind) -> None:
@@ -154,7 +140,8 @@ def _mock_cuda(index: int, *, has_bfloat16: bool) -> None:
     }
     for name, value in return_values.items():
         setattr(torch.cuda, name, lambda *_, value=value, **__: value)
-    torch.cuda.Stream = torch.cuda.Event = Stream
+    torch.cuda.Stream = Stream
+    torch.cuda.Event = Event
     torch.cuda.synchronize = Stream().synchronize
     torch.cuda.device = type("device", (nullcontext,), {})
 
