@@ -69,6 +69,6 @@ def _permute(indices: Numbers, round_keys: Numbers, n: int) -> Numbers:
 
 def _hash(x: Numbers) -> Numbers:
     """Return the output function of SplitMix64, in which every input bit affects every output bit."""
-    x = (x ^ (x >> 30)) * np.uint64(0xBF58476D1CE4E5B9)
-    x = (x ^ (x >> 27)) * np.uint64(0x94D049BB133111EB)
-    return x ^ (x >> 31)
+    x = (x ^ (x >> np.uint64(30))) * np.uint64(0xBF58476D1CE4E5B9)
+    x = (x ^ (x >> np.uint64(27))) * np.uint64(0x94D049BB133111EB)
+    return x ^ (x >> np.uint64(31))
