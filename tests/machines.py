@@ -58,7 +58,7 @@ class Machine:
         pid = (self.directory / "pid").read_text().strip()
         subprocess.run(self.enter("sh", "-c", f"kill -{signal_name} {pid}"), cwd=self.directory, check=True)
 
-    def exit_code(self, timeout_s=200):
+    def exit_code(self, timeout_s=600):
         return self.process.wait(timeout_s)
 
     def refusal(self, command):

@@ -240,7 +240,7 @@ class _Agent(LocalElasticAgent):
 
     def _stop_workers(self, worker_group: WorkerGroup) -> None:
         if worker_group.state is WorkerState.HEALTHY:
-            logger.info("A machine is joining: the workers save, and restart with it")
+            logger.info("A machine is joining or restarting: the workers save, and restart with it")
         else:
             logger.info("Restarting with the machines that are still there")
         super()._stop_workers(worker_group)  # pyright: ignore[reportCallIssue]
