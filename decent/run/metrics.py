@@ -23,6 +23,7 @@ OWN_METRICS = {  # The log computes these itself, so a metric of the user's need
     *("train_time_s", "ms_per_step", "data_wait_ms", "total_train_time_s", "tokens_per_s"),
     *("sent_bytes_per_step", "network_wait_fraction", "gossip_every"),
 }
+REPLACEABLE_METRICS = {"epochs", "val_sequences", "gossip_every"}  # Older scripts may use these names for their own.
 
 
 class RunningMeans:
@@ -79,7 +80,7 @@ class RunningMeans:
 
 def as_scalar(name: str, value: Tensor | float, call: str) -> Tensor:
     """Return a metric of the user's as a new 0-dimensional tensor. Raises a SetupError that names the call."""
-    if name in OWN_METRICS:
+    if name in OWN_METRICS - REPLACEABLE_METRICS:
         raise SetupError(f"{call}({name}=...): the log already has a metric of this name; choose another")
 
     try:
