@@ -56,6 +56,10 @@ DEFAULT_PORT = 29300
 RETRY_S: float = 2
 
 
+class RunFinished(Exception):
+    """The run has finished before this machine could join it."""
+
+
 @with_exit_code
 def main(argv: list[str] | None = None) -> int:
     args = parse_arguments(argv)
@@ -67,6 +71,8 @@ def main(argv: list[str] | None = None) -> int:
             lead(args)
         else:
             follow(args)
+    except RunFinished:
+        logger.info("The run has finished")
     except agent.GaveUp as failure:
         return failure.exit_code
     except agent.SignalException as interruption:
@@ -117,10 +123,6 @@ def follow(args: argparse.Namespace) -> None:
 
     while True:
         status, address = wait_for_run(args)
-        if status.state == "finished":
-            logger.info("The run has finished")
-            return
-
         run = read_run(status)
         command = " ".join([format_command(args), *join_settings.format_overrides(local)])
         join_settings.require_settings_of_run(status.settings, args.config, args.overrides, command)
@@ -165,15 +167,14 @@ def train(machine: agent.Machine, settings: Table, store_port: int) -> bool:
 
 
 def wait_for_run(args: argparse.Namespace) -> reception.Visit:
-    """Ask the first machine until its run is training or has finished, and say what is in the way meanwhile."""
+    """Ask the first machine until its run is training, and say what is in the way meanwhile. Raises RunFinished."""
     last_obstacle = ""
     while True:
         try:
-            visit = reception.visit(args.address, args.port)
+            visit = visit_run(args)
             if visit.status.state == "training":
                 for address in set(read_run(visit.status).addresses) - {args.address, visit.address}:
                     reception.require_route(address, args.port)
-            if visit.status.state != "starting":
                 return visit
             obstacle = "the run is starting"
         except PeerError as error:
@@ -183,6 +184,13 @@ def wait_for_run(args: argparse.Namespace) -> reception.Visit:
             logger.info(f"Waiting, until Ctrl-C: {obstacle}")
         last_obstacle = obstacle
         time.sleep(RETRY_S)
+
+
+def visit_run(args: argparse.Namespace) -> reception.Visit:
+    visit = reception.visit(args.address, args.port)
+    if visit.status.state == "finished":
+        raise RunFinished
+    return visit
 
 
 def read_run(status: reception.Status) -> RunFacts:
@@ -199,8 +207,13 @@ def check_by_rehearsal(args: argparse.Namespace, status: reception.Status, setti
     run = read_run(status)
     cfg = join_settings.to_config(settings)
     rehearsal = tomli_w.dumps(join_settings.settings_of_rehearsal(settings, run, n_workers))
+
+    def watch_for_the_end() -> None:  # The first machine answers for only a few seconds after it.
+        with suppress(PeerError):
+            visit_run(args)
+
     try:
-        local = admission.rehearse(TRAIN_PY, rehearsal, Path(cfg.log_dir))
+        local = admission.rehearse(TRAIN_PY, rehearsal, Path(cfg.log_dir), meanwhile=watch_for_the_end)
     except ValueError as error:
         # The usual advice is to prepare a dataset, but only this machine's copy of the run's one will do.
         lacks_dataset = not any(Path(cfg.data_dir).glob("*.bin"))

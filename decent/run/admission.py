@@ -10,7 +10,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
@@ -47,8 +47,12 @@ def require_room(cfg: Config, run: RunFacts, *, n_workers: int, command: str) ->
     raise ValueError(f"{problem}: {advice}")
 
 
-def rehearse(train_py: Path, settings_toml: str, log_dir: Path) -> RunFacts:
-    """Start train.py with these settings, and return what it says of itself. Raises a ValueError if it fails."""
+def rehearse(train_py: Path, settings_toml: str, log_dir: Path, *, meanwhile: Callable[[], object]) -> RunFacts:
+    """Start train.py with these settings, and return what it says of itself. Raises a ValueError if it fails.
+
+    Args:
+        meanwhile: is called about once a second, and may end the rehearsal with an exception.
+    """
     with _scratch_directory(log_dir) as scratch:
         notes = Notes(scratch)
         settings_path = scratch / "settings.toml"
@@ -62,7 +66,8 @@ def rehearse(train_py: Path, settings_toml: str, log_dir: Path) -> RunFacts:
         ):
             try:
                 while process.poll() is None and not notes.read(Note.IS_TRAINING):
-                    time.sleep(0.1)
+                    meanwhile()
+                    time.sleep(1)
             finally:
                 process.kill()
 

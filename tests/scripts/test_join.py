@@ -223,7 +223,7 @@ def test_no_refusal_interrupts_the_run(launcher, tmp_path):
         copy_checkout(tmp_path / "edited")
         with open(tmp_path / "edited/model.py", "a") as file:
             file.write("# edited\n")
-        assert "another version" in newcomer.refusal(commands.follow.replace(str(ROOT), str(tmp_path / "edited")))
+        assert "another version" in newcomer.refusal(commands.follow.replace(str(ROOT), str(tmp_path / "edited"), 1))
         assert not (newcomer.directory / "log").exists()
 
         shutil.copytree(launcher.compare_with().dir, newcomer.directory / "log/ours")
