@@ -37,6 +37,7 @@ OLD_NAMES = {
         "Liveness.watch": "decent.compat.shims:watch",
     },
     "decent.ranks.rendezvous": {
+        "DriverError": "decent.errors:DriverError",
         "close_at_end": "decent.ranks.groups:close_at_end",
         "group_timeout": "decent.ranks.groups:group_timeout",
     },
