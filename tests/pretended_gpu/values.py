@@ -129,6 +129,8 @@ def _mock_cuda(index: int, *, has_bfloat16: bool) -> None:
         "device_count": int(os.environ.get("LOCAL_WORLD_SIZE", "1")),
         "current_device": index,
         "get_device_name": "Mock GPU",
+        "get_device_capability": (8, 0),
+        "get_arch_list": ["sm_80"],
         "is_bf16_supported": has_bfloat16,
         "is_current_stream_capturing": False,
         "mem_get_info": (MEMORY_BYTES, MEMORY_BYTES),
@@ -154,6 +156,7 @@ def _mock_cuda(index: int, *, has_bfloat16: bool) -> None:
 
 def _mock_nccl() -> None:
     """Make groups for NCCL with gloo. They have the description "nccl", and connections of their own."""
+    import torch
     import torch.distributed as dist
 
     init_process_group = dist.init_process_group
@@ -174,6 +177,7 @@ def _mock_nccl() -> None:
     dist.init_process_group = mock_init_process_group
     dist.new_group = mock_new_group
     dist.get_backend = mock_get_backend
+    torch.cuda.nccl.version = lambda: (2, 27, 0)  # torch asks for it when a collective fails.
 
     # DDP would time its steps with CUDA events.
     dist.Logger = type("Logger", (dist.Logger,), {"set_runtime_stats_and_log": lambda _: None})
