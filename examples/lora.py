@@ -73,7 +73,8 @@ def train(args: argparse.Namespace, world: World) -> None:
     scheduler = get_cosine_schedule_with_warmup(optimizer, args.steps // 10, args.steps)
 
     if args.backend == "ddp":
-        model = DistributedDataParallel(module)
+        # All ranks already have the same weights. Broadcasting them would take minutes on a slow link.
+        model = DistributedDataParallel(module, init_sync=False)
     else:
         wrapper = DecentDP if args.backend == "gossip" else DiLoCo
         model = wrapper(module, comm_dtype=args.comm_dtype)
