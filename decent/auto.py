@@ -1,4 +1,4 @@
-"""What comm_dtype = "auto" and gossip_every = "auto" choose, given the timings of pace.py, and what they log."""
+"""The choices of comm_dtype = "auto" and gossip_every = "auto", given the timings of pace.py, and their log lines."""
 
 from typing import Literal, NamedTuple
 
@@ -18,7 +18,7 @@ LOGGED_CHANGE = 1.5  # Changes of gossip_every by a smaller factor would clutter
 
 
 class Setting(NamedTuple):
-    """What the user has asked for."""
+    """The values that the user has asked for."""
 
     comm_dtype: CommDtype
     gossip_every: int | Literal["auto"]

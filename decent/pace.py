@@ -63,7 +63,7 @@ class Sample(NamedTuple):
 
 
 class Sent(NamedTuple):
-    """What a step has sent. It is the same on all ranks."""
+    """The round and the size of a step's exchange, which are the same on all ranks."""
 
     round_: int
     fraction: float  # as in FractionSent; 0 if the step says nothing about the bandwidth

@@ -113,13 +113,13 @@ class Topology:
 
     @cached_property
     def is_symmetric(self) -> bool:
-        """Whether every worker sends to the workers from which it receives."""
+        """Return whether every worker sends to the workers from which it receives."""
         ranks = range(self.world_size)
         return not any(_is_directed(self, round_, rank) for round_ in range(self.period) for rank in ranks)
 
     @cached_property
     def has_peers(self) -> bool:
-        """Whether anything is exchanged at all. A single worker or a single island has no peers."""
+        """Return whether anything is exchanged at all. A single worker or a single island has no peers."""
         return any(len(group) > 1 for round_ in self.rounds for group in round_)
 
     @cached_property

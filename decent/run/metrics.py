@@ -13,17 +13,11 @@ from torch import Tensor
 from decent.errors import SetupError
 from decent.ranks.world import World
 from decent.run.files import LINES, append_line, log_write_errors, new_file
+from decent.run.metric_names import OWN_METRICS, REPLACEABLE_METRICS
 
 Metrics = dict[str, float]  # one line of metrics.jsonl
 Window = Literal["line", "evaluation"]  # Progress lines and evaluations each report the means since their last one.
 Totals = dict[str, tuple[float, int]]  # the sum and the number of the finite values, by name
-
-OWN_METRICS = {  # The log computes these itself, so a metric of the user's needs another name.
-    *("step", "tokens", "epochs", "loss", "val_loss", "train_loss", "val_sequences", "lr", "consensus_distance", "mfu"),
-    *("train_time_s", "ms_per_step", "data_wait_ms", "total_train_time_s", "tokens_per_s"),
-    *("sent_bytes_per_step", "network_wait_fraction", "gossip_every"),
-}
-REPLACEABLE_METRICS = {"epochs", "val_sequences", "gossip_every"}  # Older scripts may use these names for their own.
 
 
 class RunningMeans:

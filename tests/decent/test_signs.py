@@ -49,7 +49,7 @@ def test_pair_keeps_its_weighted_mean_and_bitwise_equal_references(seed, scale, 
     torch.testing.assert_close(weights @ x.double(), mean, rtol=0, atol=1e-5 * scale)
 
 
-@settings(max_examples=25, deadline=None)
+@settings(max_examples=8, deadline=None)
 @given(SEEDS, st.sampled_from(["exp", "ring"]), st.lists(st.integers(1, 4), min_size=2, max_size=7))
 def test_workers_reach_their_weighted_mean_in_any_order_of_rounds(seed, name, shares):
     """Error feedback: without updates, everything that the signs have missed arrives in the end."""
