@@ -1,4 +1,4 @@
-"""What a user does on a Mac, in an imitation that takes away what macOS lacks: see like_macos/sitecustomize.py."""
+"""A user's steps on a Mac, in an imitation that takes away what macOS lacks: see like_macos/sitecustomize.py."""
 
 import os
 import subprocess

@@ -24,7 +24,7 @@ MIXED_NODES_ADVICE = (
 
 
 class Greeting(NamedTuple):
-    """What a rank says about itself. Earlier versions sent fewer fields, so new ones go last and have a default."""
+    """A rank's account of itself. Earlier versions sent fewer fields, so new ones go last and have a default."""
 
     device_type: str
     driver_problem: str = ""

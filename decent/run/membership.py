@@ -1,4 +1,4 @@
-"""What keeps a running elastic run safe from a node that joins it.
+"""Keeping a running elastic run safe from a node that joins it.
 
 A node is *established* once its launch has reached the training loop, and a *newcomer* until then. Established nodes
 decide the run's name and settings. After an error at startup the newcomers leave, and the others train on.
@@ -31,7 +31,7 @@ SAMPLE_SEQUENCES = 4  # of each split, to compare datasets whose files have no c
 
 
 class RunFacts(BaseModel, frozen=True):
-    """What `decent join` must know about a run to check a newcomer against it."""
+    """The facts about a run that `decent join` needs to check a newcomer against it."""
 
     name: str
     run_id: str

@@ -1,4 +1,4 @@
-"""What the ranks conclude from their first messages. tests/test_mixed_nodes.py tests it in whole runs."""
+"""The conclusions from the ranks' first messages. tests/test_mixed_nodes.py tests them in whole runs."""
 
 import pytest
 import torch
