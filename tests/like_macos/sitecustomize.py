@@ -19,6 +19,8 @@ import signal
 import socket
 import sys
 import time
+from contextlib import suppress
+from importlib import import_module
 
 LINUX_ONLY_NAMES = {
     fcntl: ["F_[GS]ETPIPE_SZ"],
@@ -74,6 +76,10 @@ def ioctl(fd, request, *args):
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
     return linux_ioctl(fd, request, *args)
 
+
+# A Mac has another build of psutil, which transformers imports. Linux's build needs what is about to be taken away.
+with suppress(ImportError):
+    import_module("psutil")
 
 remove_linux_only_names()
 sys.addaudithook(refuse_what_macos_lacks)
