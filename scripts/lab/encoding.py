@@ -10,6 +10,7 @@ from torch import Tensor
 from decent import World, build_topology
 from decent.codes import Codec, Fragment, ModuloInt8, ParameterCodec
 from decent.exchange import MIN_CHUNK_NUMEL
+from decent.run.device import keep_freed_memory
 from decent.signs import SignsWithFeedback
 from decent.topology import BLOCK, plan_group
 from scripts.lab.timing import Row, alternate, compare
@@ -19,6 +20,7 @@ AverageChunk = Callable[[Codec, Tensor, Tensor, Tensor], None]
 
 def measure_codec(args: argparse.Namespace) -> list[Row]:
     """Time staging, encoding, averaging and writing back all parameters, with each codec."""
+    keep_freed_memory()  # as train.py does
     device = World.from_env().device
     chunk_size = MIN_CHUNK_NUMEL["nccl" if device.type == "cuda" else "gloo"]
     x = 0.02 * torch.randn(-(-args.numel // BLOCK) * BLOCK, device=device)
