@@ -76,8 +76,8 @@ class Signs:
 def advance_reference_(reference: Tensor, local: Tensor, peer: Tensor, peer_weight: float) -> None:
     """Add the weighted mean of two decoded messages to the reference. This overwrites `local`.
 
-    Both workers must get the same bits, on any hardware. With 8 bits in the weights, as in the scales, both products
-    are exact, so their sum depends on neither their order nor a fused multiply-add.
+    Both workers must get bitwise identical results, on any hardware. With 8 bits in the weights, as in the scales,
+    both products are exact, so their sum depends on neither their order nor a fused multiply-add.
     """
     peer_weight = round(round(peer_weight * 256, 6)) / 256  # Rounding twice makes both workers see the same tie.
     mean = local.mul_(1 - peer_weight).add_(peer, alpha=peer_weight)

@@ -9,6 +9,7 @@ changes its rate between phases of equally many steps. This needs root and iprou
 
 import argparse
 import json
+import math
 import os
 import subprocess
 import sys
@@ -50,7 +51,7 @@ def main(argv: list[str] | None) -> None:
     if "unlimited" in args.rates:
         raise ValueError("--rates: a link that changes needs a limit in every phase: write 100gbit for unlimited")
 
-    n_rows = -(-args.steps // STEPS_PER_ROW)
+    n_rows = math.ceil(args.steps / STEPS_PER_ROW)
     rate_by_row = [rate for rate in args.rates for _ in range(n_rows)]
     variants = {"none": rate_by_row[:1] * 2, args.arm: rate_by_row}
     comparison = netlab.parse_args(["compare", f"--nodes={N_NODES}", f"--arms={','.join(variants)}"])

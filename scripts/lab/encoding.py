@@ -1,6 +1,7 @@
 """The benchmark of the codecs: all that an exchange computes for a whole model, without the network."""
 
 import argparse
+import math
 from collections.abc import Callable
 from functools import partial
 
@@ -23,7 +24,7 @@ def measure_codec(args: argparse.Namespace) -> list[Row]:
     keep_freed_memory()  # as train.py does
     device = World.from_env().device
     chunk_size = MIN_CHUNK_NUMEL["nccl" if device.type == "cuda" else "gloo"]
-    x = 0.02 * torch.randn(-(-args.numel // BLOCK) * BLOCK, device=device)
+    x = 0.02 * torch.randn(math.ceil(args.numel / BLOCK) * BLOCK, device=device)
 
     pair = build_topology("exp", 2, 1)
     int1 = SignsWithFeedback([plan_group(pair, 0, 0)], 0, [x], device)
