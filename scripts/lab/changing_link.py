@@ -76,6 +76,7 @@ def main(argv: list[str] | None) -> None:
                 result_path=str(result_path),
             )
             arguments = [WORKER_FLAG, json.dumps([settings, rates]), "/dev/null", *overrides, *comparison.arms[variant]]
+            arguments.append("log.eval_interval=1")  # The worker changes the link in place of an evaluation.
             if not servers.run("scripts.lab.changing_link", arguments):
                 raise LabError(f"variant {variant} failed: see the workers' output above")
             rows[variant] = [Row(*row) for row in json.loads(result_path.read_text())]
@@ -101,7 +102,7 @@ def work(settings: BlockSettings, rate_by_row: list[str]) -> int:
     import torch.distributed as dist  # The imports take seconds, which --help should not wait for.
 
     import train
-    from scripts.lab.emulated import Block, EmulatedGPT
+    from scripts.lab.emulated import EmulatedGPT, wrap_variant
 
     rows: list[Row] = []
     _limit_link(rate_by_row[0])
@@ -127,7 +128,7 @@ def work(settings: BlockSettings, rate_by_row: list[str]) -> int:
         return True
 
     model_class = partial(EmulatedGPT, settings=settings)
-    return train.main(model_class=model_class, wrap=Block(settings).data_parallel, evaluate=after_step)
+    return train.main(model_class=model_class, wrap=partial(wrap_variant, settings.variant), evaluate=after_step)
 
 
 def _limit_link(rate: str) -> None:
