@@ -20,7 +20,7 @@ The codec decides what goes on the wire:
 * In int8 (codes.py), a parameter x becomes the integer q = round(x / scale), and only the low 8 bits of q are sent. The
   receiver picks the q with those bits that is closest to its own x / scale, which is correct while the two ranks differ
   by less than 127 scales. To guarantee that, the ranks first compare how much each block has changed lately, in a
-  handshake, and derive its scale from that (modulo.py).
+  handshake (handshake.py), and derive its scale from that (modulo.py).
 * In int1 (signs.py), a pair keeps a shared estimate of its parameters, and sends the signs of the distance from it.
 
 The handshake, the momentum and the parameters share their round trips (pipeline.py). If GPUs communicate through gloo,
@@ -42,11 +42,13 @@ from torch.profiler import record_function
 from decent import background
 from decent.backend import CodecState, Traffic
 from decent.background import Instant
+from decent.channel import Channel
 from decent.codes import INT1, INT4, AbsmaxInt8, Cast, Codec, Fragment, ModuloInt8, ParameterCodec, Staged
+from decent.handshake import Handshake
 from decent.modulo import plan_modulo
 from decent.moments import Moments, pad_to_multiple
 from decent.pipeline import Pipeline, Swap, wait_for_all
-from decent.ranks.groups import CLOSED, close_at_end, new_group, transport_device
+from decent.ranks.groups import CLOSED, close_at_end, transport_device
 from decent.signs import Signs, SignsWithFeedback
 from decent.topology import BLOCK, MOMENTUM_SIGN_GROUP, Group, RoundOrder, Topology, choose_part, plan_group
 
@@ -69,23 +71,6 @@ class Transfer(NamedTuple):
     x: Tensor
     out: Tensor
     swaps: deque[Swap]  # one for each chunk of this rank's shard, if the rank has a peer
-
-
-class Handshake:
-    """A small message to each peer at the start of an exchange. It carries int8's bounds, and measures the latency."""
-
-    def __init__(self, local: Tensor, swaps: list[Swap]) -> None:
-        self.ended: Instant | None = None
-        self.values = [local]  # After wait(), those of each peer follow.
-        self._swaps = swaps
-        if not swaps:
-            self.wait()
-
-    def wait(self) -> None:
-        """Wait for the peers' values, and note the time. Later calls do nothing."""
-        if self.ended is None:
-            self.values += [swap.wait() for swap in self._swaps]
-            self.ended = Instant(self.values[0].device)
 
 
 class Timing(NamedTuple):
@@ -114,7 +99,6 @@ class Exchange:
         self.comm_dtype = comm_dtype
         self._rank = dist.get_rank()
         self._device = transport_device(buffers[0].device)
-        self._backend = "nccl" if self._device.type == "cuda" else "gloo"
         self.plan(topology)
 
         self.traffic = Traffic()
@@ -125,25 +109,15 @@ class Exchange:
         self._fragments: list[Fragment] = []
         self._staged: list[Staged] = []  # one per fragment, or none if this rank has no peer
         self._momentum: tuple[Moments, Tensor] | None = None
-        self._in_flight_traffic = Traffic()
         self._instants: list[Instant] = []  # its start, the end of its handshake, and its end
 
         self._background: background.Background
-        self._world_group: dist.ProcessGroup | None
         if self._device.type == "cuda":
             self._background = background.CudaStream(self._device, timeout_s)
-            self._world_group = dist.group.WORLD
         else:
-            # gloo matches calls by their order, so the thread cannot share a group with the rest of the program.
             self._background = background.Thread()
-            self._world_group = new_group(self._device, timeout_s)
+        self._channel = Channel(topology, self._device, timeout_s)
         close_at_end(self._close)
-
-        self._process_groups = {
-            ranks: new_group(self._device, timeout_s, ranks)
-            for ranks in list_collectives(topology)
-            if len(ranks) < topology.world_size
-        }
 
     def plan(self, topology: Topology) -> None:
         """Use this topology from now on, with a new codec. Only its weights and pairs may differ from the last one's.
@@ -209,7 +183,7 @@ class Exchange:
         zeros = torch.zeros(len(group.shard_owners) * BLOCK, device=self._device)
 
         def exchange_zeros() -> None:
-            pipeline = Pipeline(CHUNKS_IN_FLIGHT[self._backend])
+            pipeline = Pipeline(CHUNKS_IN_FLIGHT[self._channel.backend])
             self._average(self._expect(group, Cast(), zeros, out=zeros.clone()), None, pipeline)
             pipeline.drain()
 
@@ -222,7 +196,7 @@ class Exchange:
 
         `repeats` means that the run resumes from a checkpoint that had this exchange in flight.
         """
-        if self._world_group is None and self.topology.world_size > 1:
+        if self._channel.is_closed and self.topology.world_size > 1:
             raise RuntimeError(CLOSED)
 
         period = self.topology.period
@@ -254,8 +228,7 @@ class Exchange:
     def wait(self) -> float:
         """Wait for the averages, and raise the exchange's error. Return the seconds for which compute stood still."""
         stall_s = self._background.wait()
-        self.traffic.sent_bytes += self._in_flight_traffic.sent_bytes
-        self._in_flight_traffic = Traffic()
+        self.traffic.sent_bytes += self._channel.take_sent_bytes()
         return stall_s
 
     @torch.no_grad()
@@ -306,8 +279,8 @@ class Exchange:
     def _read_momentum(self, moments: Moments, group: Group) -> None:
         has_peers = self.topology.world_size > 1 if moments.exact else group.kind != "stay"
         if has_peers:
-            moments.alignment = MOMENTUM_SIGN_GROUP if self.comm_dtype == INT1 else 1
-            values = pad_to_multiple(moments.read(), len(group.shard_owners) * BLOCK)
+            alignment = MOMENTUM_SIGN_GROUP if self.comm_dtype == INT1 else 1  # Signs of two tensors share no scale.
+            values = pad_to_multiple(moments.read(alignment), len(group.shard_owners) * BLOCK)
             self._momentum = (moments, values.to(self._device))
 
     def _view(self, fragment: Fragment) -> Tensor:
@@ -317,22 +290,20 @@ class Exchange:
         """Release the process groups once the exchange in flight has ended. Its averages stay available."""
         with suppress(Exception):  # Either mix() has raised it already, or nobody needs the result.
             self.wait()
-        self._world_group = None
-        self._process_groups = {}
+        self._channel.close()
 
-    # Everything below runs in the background. It calls the process groups directly, not through torch.distributed,
-    # because a script may end with destroy_process_group() while the peers still need this rank's messages.
+    # Everything below runs in the background.
 
     @torch.no_grad()  # The grad mode is thread-local.
     def _exchange(self, group: Group, values: list[Tensor], momentum_group: Group, *, repeats: bool) -> None:
         with record_function(f"gossip.{group.kind}"):
             started = Instant(self._device) if self.is_timed else None
-            pipeline = Pipeline(CHUNKS_IN_FLIGHT[self._backend])
+            pipeline = Pipeline(CHUNKS_IN_FLIGHT[self._channel.backend])
             for x, fragment in zip(values, self._fragments, strict=False):
                 self._staged.append(self.code.stage(x, fragment, self._chunk_size(x), repeats=repeats))
 
             # Send the handshake, and post all other receives behind it.
-            handshake = self._shake_hands(group)
+            handshake = self._start_handshake(group)
             pipeline.add(handshake.wait)  # int8 waits for it earlier.
             momentum = self._expect_momentum(momentum_group)
             transfers = [self._expect(group, self.code, staged.x, staged.out) for staged in self._staged]
@@ -347,33 +318,14 @@ class Exchange:
             if started is not None and handshake.ended is not None:
                 self._instants = [started, handshake.ended, Instant(self._device)]
 
-    def _shake_hands(self, group: Group) -> Handshake:
+    def _start_handshake(self, group: Group) -> Handshake:
         """Start exchanging int8's bounds, or else a single zero if the latency is needed."""
         if isinstance(self.code, ModuloInt8) and self._fragments:
-            local = torch.cat([self.code.bounds(fragment) for fragment in self._fragments])
-        else:
-            local = torch.zeros(1, device=self._device)
-            if not self.is_timed:
-                return Handshake(local, swaps=[])
+            bounds = torch.cat([self.code.bounds(fragment) for fragment in self._fragments])
+            return Handshake.start(bounds, group, self._channel)
 
-        # Ranks that sum without quantizing use the largest bounds among them.
-        if group.kind in ("two_nodes", "all_reduce"):
-            ranks = group.shard_owners if group.kind == "two_nodes" else group.ranks
-            wait_for_all([self._process_group(ranks).allreduce(local, dist.ReduceOp.MAX)])
-            self._in_flight_traffic.count_all_reduce(local.nbytes, len(ranks))
-
-        # Get the values of the rank that this one sends to. In a directed round, get its source's values too.
-        swaps = []
-        if group.send_to is not None and group.receive_from is not None:
-            allocate = partial(torch.empty_like, local)
-            swaps.append(self._swap(allocate, to=group.receive_from, source=group.send_to))
-            if group.send_to != group.receive_from:
-                swaps.append(self._swap(allocate, to=group.send_to, source=group.receive_from))
-
-        for swap in swaps:
-            swap.send(local)
-            self._in_flight_traffic.sent_bytes += local.nbytes
-        return Handshake(local, swaps)
+        zero = torch.zeros(1, device=self._device)
+        return Handshake.start(zero, group, self._channel) if self.is_timed else Handshake(zero, swaps=[])
 
     def _side_info(self, group: Group, handshake: Handshake) -> list[Tensor | None]:
         """Return the side information for this rank's shard of each staged fragment."""
@@ -417,7 +369,7 @@ class Exchange:
 
         shard = transfer.out[self._shard_index(group)]
         for chunk in self._split_into_chunks(shard):
-            swap = self._swap(partial(allocate, shard[chunk]), to=group.send_to, source=group.receive_from)
+            swap = self._channel.expect(partial(allocate, shard[chunk]), to=group.send_to, source=group.receive_from)
             transfer.swaps.append(swap)
         return transfer
 
@@ -429,8 +381,7 @@ class Exchange:
         elif group.kind == "all_reduce":
             shard = out[self._shard_index(group)]
             torch.mul(x[self._shard_index(group)], group.ours / len(group.ranks), out=shard)
-            wait_for_all([self._process_group(group.ranks).allreduce(shard)])
-            self._in_flight_traffic.count_all_reduce(shard.nbytes, len(group.ranks))
+            self._channel.all_reduce_(shard, group.ranks)
             self._share(group, out, pipeline)
         else:
             self._average_with_peer(transfer, side_info, pipeline)
@@ -445,7 +396,7 @@ class Exchange:
         node_sums = []
         if group.kind == "two_nodes":
             x = torch.mul(x, group.ours, out=out)
-            node_sums = [self._for_each_shard(dist.ProcessGroup.reduce, group, x[:, chunk]) for chunk in chunks]
+            node_sums = [self._channel.reduce_to_owners(x[:, chunk], group.shard_owners) for chunk in chunks]
 
         def finish(chunk: slice, swap: Swap, sent: Tensor, chunk_info: Tensor | None) -> None:
             received = swap.wait()
@@ -460,39 +411,20 @@ class Exchange:
             chunk_info = None if side_info is None else side_info[:, chunk.start // BLOCK : chunk.stop // BLOCK]
             sent = codec.encode(x[local, chunk], chunk_info)
             swap = swaps.popleft()  # Nothing else may refer to it, so that its message is freed when it is finished.
-            swap.send(sent)
-            self._in_flight_traffic.sent_bytes += sent.nbytes
+            self._channel.send(swap, sent)
             pipeline.add(partial(finish, chunk, swap, sent, chunk_info))
 
     def _share(self, group: Group, shards: Tensor, pipeline: Pipeline) -> None:
         """Start broadcasting each averaged shard to the other ranks of the node or island."""
         if len(shards) > 1:
-            pipeline.wait_at_end(self._for_each_shard(dist.ProcessGroup.broadcast, group, shards))
-
-    def _for_each_shard(self, collective: Callable[..., dist.Work], group: Group, shards: Tensor) -> list[dist.Work]:
-        """Start a reduce of each shard to its owner, or a broadcast from its owner.
-
-        reduce_scatter and all_gather would do the same, but take 4 and 8 times as long under gloo.
-        """
-        process_group = self._process_group(group.shard_owners)
-        self._in_flight_traffic.sent_bytes += (len(shards) - 1) * shards[0].nbytes
-        return [collective(process_group, shard, owner) for owner, shard in enumerate(shards)]
-
-    def _swap(self, allocate: Callable[[], Tensor], *, to: int, source: int) -> Swap:
-        assert self._world_group is not None
-        return Swap(allocate, self._world_group, to=to, source=source, uses_nccl=self._backend == "nccl")
-
-    def _process_group(self, ranks: tuple[int, ...]) -> dist.ProcessGroup:
-        process_group = self._world_group if len(ranks) == self.topology.world_size else self._process_groups[ranks]
-        assert process_group is not None
-        return process_group
+            pipeline.wait_at_end(self._channel.broadcast_from_owners(shards, group.shard_owners))
 
     def _shard_index(self, group: Group) -> int:
         return group.shard_owners.index(self._rank)
 
     def _chunk_size(self, x: Tensor) -> int:
-        n_blocks = math.ceil(len(x) * MIN_CHUNK_FRACTION[self._backend] / BLOCK)
-        return max(MIN_CHUNK_NUMEL[self._backend], n_blocks * BLOCK)
+        n_blocks = math.ceil(len(x) * MIN_CHUNK_FRACTION[self._channel.backend] / BLOCK)
+        return max(MIN_CHUNK_NUMEL[self._channel.backend], n_blocks * BLOCK)
 
     def _split_into_chunks(self, x: Tensor) -> list[slice]:
         size = self._chunk_size(x)
@@ -508,16 +440,3 @@ def require_sendable(topology: Topology, comm_dtype: torch.dtype | None) -> None
         plan_modulo(topology)
     if comm_dtype == INT1 and not topology.is_symmetric:
         raise ValueError(f'int1 needs pairs, but topology "{topology.name}" is directed: use make_symmetric(topology)')
-
-
-def list_collectives(topology: Topology) -> list[tuple[int, ...]]:
-    """Return the ranks of every process group that a topology needs. All ranks must create them in this order."""
-    rank_sets = set()
-    for round_ in range(topology.period):
-        for rank in range(topology.world_size):
-            group = plan_group(topology, round_, rank)
-            if len(group.shard_owners) > 1:
-                rank_sets.add(group.shard_owners)
-            if group.kind == "all_reduce":
-                rank_sets.add(group.ranks)
-    return sorted(rank_sets)

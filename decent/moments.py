@@ -25,12 +25,12 @@ class Moments:
     ) -> None:
         self.exact = exact
         self._with_int1 = with_int1
-        self.alignment = 1  # Each tensor's piece of a fragment starts at a multiple of this, and is padded to one.
         self._tensors = tensors
         self._every = every
         self._after_change = then
         self._fragment_index = 0
         self._n_fragments = 1
+        self._alignment = 1
 
     def is_sent_with(self, comm_dtype: torch.dtype | None) -> bool:
         """Return whether the momentum is exchanged while the parameters have this codec."""
@@ -46,10 +46,14 @@ class Moments:
         self._fragment_index, round_ = choose_part(step, self._n_fragments)
         return round_
 
-    def read(self) -> Tensor:
-        """Return a 1-D copy of the current fragment of all tensors."""
+    def read(self, alignment: int = 1) -> Tensor:
+        """Return a 1-D copy of the current fragment of all tensors.
+
+        Each tensor's piece starts at a multiple of `alignment`, and is padded to one.
+        """
+        self._alignment = alignment
         pieces = [self._fragment_of(tensor) for tensor in self._tensors()]
-        values = torch.cat([pad_to_multiple(piece, self.alignment) for piece in pieces])
+        values = torch.cat([pad_to_multiple(piece, self._alignment) for piece in pieces])
         return values.bfloat16() if self.exact else values
 
     def write_(self, mean: Tensor) -> None:
@@ -60,18 +64,18 @@ class Moments:
         start = 0
         for piece in pieces:
             piece.copy_(mean[start : start + len(piece)])
-            start += len(piece) + -len(piece) % self.alignment
+            start += len(piece) + -len(piece) % self._alignment
 
         self._after_change(self._fragment_of)
 
     def _fragment_of(self, tensor: Tensor) -> Tensor:
         # As in torch.tensor_split, the first fragments get the remainder.
-        n_units = math.ceil(tensor.numel() / self.alignment)
+        n_units = math.ceil(tensor.numel() / self._alignment)
         size, remainder = divmod(n_units, self._n_fragments)
         index = self._fragment_index
         start = index * size + min(index, remainder)
         stop = start + size + (index < remainder)
-        return tensor.view(-1)[start * self.alignment : stop * self.alignment]
+        return tensor.view(-1)[start * self._alignment : stop * self._alignment]
 
 
 def pad_to_multiple(x: Tensor, multiple: int) -> Tensor:

@@ -27,6 +27,7 @@ OLD_NAMES = {
     },
     "decent.exchange": {
         "Plain": "decent.codes:Cast",
+        "list_collectives": "decent.channel:list_collectives",
         "plan_route": "decent.topology:plan_group",
     },
     "decent.ranks.liveness": {

@@ -10,7 +10,7 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.testing._internal.distributed.fake_pg import FakeStore
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from decent import background, build_topology, exchange
+from decent import background, build_topology, channel, exchange
 from decent.codes import INT1
 
 NO_KERNEL = r"prim|profiler|empty|recv"  # NCCL fuses a receive and a send into one kernel.
@@ -43,13 +43,13 @@ def test_exchange_of_the_largest_gpt2_fits_in_the_kernel_queue(monkeypatch, name
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=nodes * local)
     monkeypatch.setattr(dist, "get_backend", lambda: "nccl")
     monkeypatch.setattr(background, "Thread", InlineThread)
-    monkeypatch.setattr(exchange, "new_group", lambda device, timeout_s, ranks=None: dist.new_group(ranks))
+    monkeypatch.setattr(channel, "new_group", lambda device, timeout_s, ranks=None: dist.new_group(ranks))
     counts = []
     try:
         with FakeTensorMode(), KernelCounter() as counter:
             x = torch.empty(1_558_000_000 // (nodes * local * exchange.BLOCK) * nodes * local * exchange.BLOCK)
             gossip = exchange.Exchange(build_topology(name, nodes * local, local), [x], comm_dtype=comm_dtype)
-            gossip._backend = "nccl"
+            gossip._channel.backend = "nccl"
             for step in range(len(gossip._round_plans)):
                 counter.n_kernels = 0
                 gossip.start(step)

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent import build_topology
-from decent.exchange import list_collectives
+from decent.channel import list_collectives
 from decent.topology import BLOCK, Group, choose_part, plan_group
 
 
