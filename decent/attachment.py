@@ -5,10 +5,11 @@ and a GradScaler then skips that rank's optimizer.step(). That is why this is no
 optimizer declares that it skips such steps itself, as fused optimizers do, and the scaler always calls it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import wraps
 from types import MethodType
 from typing import Any
+from weakref import WeakSet
 
 import torch
 from torch import Tensor
@@ -23,19 +24,30 @@ class Attachment:
         self._exchange = exchange
         self._optimizers: list[Optimizer] = []
         self._have_stepped: list[Optimizer] = []  # since mix()
+        self._wrapped: WeakSet[Optimizer] = WeakSet()  # including those that were replaced
 
-    def add(self, optimizer: Optimizer) -> None:
+    def use(self, optimizers: Sequence[Optimizer]) -> None:
+        """Communicate around the steps of these optimizers from now on."""
+        self._optimizers = list(dict.fromkeys(optimizers))
+        for optimizer in self._optimizers:
+            if optimizer not in self._wrapped:
+                self._wrapped.add(optimizer)
+                self._wrap_step(optimizer)
+
+    def _wrap_step(self, optimizer: Optimizer) -> None:
         """Replace the optimizer's step() with one that also communicates."""
-        if optimizer in self._optimizers:
-            return
-        self._optimizers.append(optimizer)
-
         plain_step = optimizer.step
         handles_scaling = getattr(optimizer, "_step_supports_amp_scaling", False)
 
         # Learning-rate schedulers wrap step() too. They expect a bound method, and look for a mark that wraps() copies.
         @wraps(getattr(plain_step, "__func__", plain_step))
         def step(_: Optimizer, *args: Any, **kwargs: Any) -> Any:
+            # A closure holds the forward and backward pass, which must overlap with the exchange, and so precede mix().
+            if args and callable(args[0]):
+                args = (_evaluate_now(args[0]), *args[1:])
+            elif kwargs.get("closure") is not None:
+                kwargs["closure"] = _evaluate_now(kwargs["closure"])
+
             self._before_step(optimizer)
             loss = None
             should_update = handles_scaling or _unscale_gradients_(optimizer)
@@ -47,6 +59,8 @@ class Attachment:
         vars(optimizer).update(step=MethodType(step, optimizer), _step_supports_amp_scaling=True)
 
     def _before_step(self, optimizer: Optimizer) -> None:
+        if optimizer not in self._optimizers:
+            raise RuntimeError("a later attach() has replaced this optimizer: pass all of them to one call")
         if optimizer in self._have_stepped:
             raise RuntimeError(
                 "an attached optimizer stepped twice before the others had stepped once: "
@@ -60,6 +74,13 @@ class Attachment:
         if len(self._have_stepped) == len(self._optimizers):
             self._have_stepped = []
             self._exchange()
+
+
+def _evaluate_now(closure: Callable[[], object]) -> Callable[[], object]:
+    """Call a closure, and return one whose first call gives that result. Later calls, as by L-BFGS, evaluate again."""
+    with torch.enable_grad():
+        results = [closure()]
+    return lambda: results.pop() if results else closure()
 
 
 @torch.no_grad()

@@ -1,6 +1,6 @@
 """Comparing tensors across ranks by checksum. On a slow network, sending the tensors would take minutes."""
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 import torch
 import torch.distributed as dist
@@ -16,16 +16,19 @@ def are_equal(tensors: Iterable[Tensor], group: dist.ProcessGroup | None = None)
     """Return whether the tensors are bitwise identical on all ranks of a group, by default all ranks. A collective."""
     if dist.get_world_size(group) == 1:
         return True
+    return compare_across_ranks([checksum(tensors)], group)[0]
 
+
+def compare_across_ranks(numbers: Sequence[int], group: dist.ProcessGroup | None = None) -> list[bool]:
+    """Return, for each 64-bit integer, whether it is the same on all ranks of a group. A collective."""
     group = group or groups.ensure_cpu_group()
     needs_gpu = groups.backend_for(groups.CPU, group) in ("nccl", None)
     device = torch.device("cuda", torch.cuda.current_device()) if needs_gpu else groups.CPU
 
     # The maximum of ~x is the complement of the minimum of x, so one all-reduce yields both extremes.
-    local = checksum(tensors)
-    extremes = torch.tensor([local, ~local], device=device)
+    extremes = torch.tensor([numbers, [~number for number in numbers]], device=device)
     wait_for_work(dist.all_reduce(extremes, dist.ReduceOp.MAX, group=group, async_op=True), device)
-    return bool(extremes[0] == ~extremes[1])
+    return (extremes[0] == ~extremes[1]).tolist()
 
 
 @torch.no_grad()
@@ -40,6 +43,8 @@ def checksum(tensors: Iterable[Tensor]) -> int:
     for tensor in tensors:
         integer_dtype = torch.int32 if tensor.element_size() >= 4 else torch.uint8
         chunks += tensor.reshape(-1).view(integer_dtype).split(CHUNK)
+    if not chunks:
+        return 0
 
     generator = torch.Generator().manual_seed(0)
     weights = torch.randint(-(2**63), 2**63 - 1, (CHUNK,), generator=generator).to(chunks[0].device)

@@ -79,6 +79,10 @@ class DecentDP(Replica):
         seed: int = 42,
     ) -> None:
         require_wrappable(module, timeout_s)
+        if not isinstance(topology, str | None):
+            raise TypeError(f"topology = {topology!r} must be a name: unlike DDP, DecentDP takes no device_ids")
+        if local_world_size is not None:
+            _require_count("local_world_size", local_world_size)
         if gossip_every != "auto":
             _require_count("gossip_every", gossip_every)
         _require_count("island_size", island_size)
@@ -89,9 +93,12 @@ class DecentDP(Replica):
         if local_world_size is None:
             node_sizes = set(world.all_gather(world.local_world_size))
             local_world_size = node_sizes.pop() if len(node_sizes) == 1 else 1  # If nodes differ, each rank is a node.
-        self._requested_topology = build_topology(
-            topology, dist.get_world_size(), local_world_size, island_size, tuple(shares), seed
-        )
+        try:
+            self._requested_topology = build_topology(
+                topology, dist.get_world_size(), local_world_size, island_size, tuple(shares), seed
+            )
+        except ValueError as error:  # It names a key of the TOML files, which is an argument here.
+            raise ValueError(str(error).removeprefix("train.")) from None
 
         # With "auto", these two may change later. gossip_every is None while the first choice is being measured.
         self.comm_dtype = first_codec(requested.comm_dtype, self._requested_topology)

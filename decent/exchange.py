@@ -248,6 +248,8 @@ class Exchange:
             average = self.code.commit(self._staged[index], fragment) if self._staged else x
             if combine is not None:
                 average = combine(x, average.to(x.device, copy=True))  # The codec may still need the original.
+                if not isinstance(average, Tensor) or average.shape != x.shape:
+                    raise TypeError("combine() must return a tensor with the shape of x")
             if average is not x:
                 x.copy_(average)
             if self._orders:

@@ -7,6 +7,7 @@ PyTorch counts the in-place writes to a tensor, but not those of a fused optimiz
 sample of the parameters' values is compared as well.
 """
 
+import zlib
 from collections.abc import Sequence
 from functools import cache
 from typing import Literal
@@ -15,6 +16,9 @@ from weakref import WeakSet
 import torch
 from torch import Tensor
 from torch.optim.optimizer import register_optimizer_step_post_hook
+
+from decent.checksum import checksum, compare_across_ranks
+from decent.ranks.world import World
 
 SAMPLE_NUMEL = 1024  # The sample has about this many values,
 MIN_SAMPLE_PER_PARAMETER = 4  # and at least this many of each parameter, since an optimizer may update only a few.
@@ -25,7 +29,8 @@ MAX_CHANGES_AFTER_MIX = 100  # A loop may take several local steps between mix()
 
 WRONG_ORDER = (
     "a parameter was changed after exchange(), and mix() would overwrite the change: "
-    "call optimizer.step() after mix(), and load a checkpoint with load_training_state()"
+    "call optimizer.step() after mix(), load a checkpoint with load_training_state(), "
+    "and swap in other weights only inside averaged()"
 )
 NO_EXCHANGE = (
     "the parameters keep changing without an exchange, so every rank trains alone: "
@@ -33,6 +38,27 @@ NO_EXCHANGE = (
 )
 
 Call = Literal["mix", "exchange"]
+
+
+def require_lockstep(activity: str, tensors: Sequence[Tensor] = ()) -> bool:
+    """Raise a RuntimeError on all ranks unless they are at the same place in their loops. A collective.
+
+    Otherwise one rank's parameters could be averaged with something else of the same size. The same message also
+    compares the tensors: the result is whether they are bitwise identical on all ranks.
+
+    Args:
+        activity: completes "rank 0 is ...", and includes the step.
+    """
+    is_same_activity, tensors_are_equal = compare_across_ranks([zlib.crc32(activity.encode()), checksum(tensors)])
+    if is_same_activity:
+        return tensors_are_equal
+
+    activities = World.from_env().all_gather(activity)
+    rank = next(rank for rank, other in enumerate(activities) if other != activities[0])
+    raise RuntimeError(
+        f"rank 0 is {activities[0]}, but rank {rank} is {activities[rank]}: "
+        "all ranks must take the same number of steps, and make these calls together"
+    )
 
 
 class StepGuard:

@@ -75,7 +75,8 @@ class Moments:
         index = self._fragment_index
         start = index * size + min(index, remainder)
         stop = start + size + (index < remainder)
-        return tensor.view(-1)[start * self._alignment : stop * self._alignment]
+        in_memory_order = tensor if tensor.is_contiguous() else tensor.permute(tensor.dim_order())
+        return in_memory_order.view(-1)[start * self._alignment : stop * self._alignment]
 
 
 def pad_to_multiple(x: Tensor, multiple: int) -> Tensor:

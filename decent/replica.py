@@ -3,6 +3,7 @@
 import math
 from collections.abc import Collection, Generator, Iterable, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 import torch
@@ -13,11 +14,12 @@ from torch.optim import Optimizer
 from decent.attachment import Attachment
 from decent.backend import InFlight, Traffic
 from decent.background import mark
-from decent.checksum import are_equal
-from decent.misuse import WRONG_ORDER, StepGuard
+from decent.checksum import checksum
+from decent.errors import PeerError
+from decent.misuse import WRONG_ORDER, StepGuard, require_lockstep
 from decent.ranks.groups import CPU, transport_device
 from decent.ranks.liveness import blame
-from decent.ranks.waiting import wait_for_work
+from decent.ranks.waiting import run_interruptibly, wait_for_work
 from decent.topology import BLOCK
 from decent.training_state import TrainingState, collect_state, require_resumable
 from decent.wrapping import require_wrappable, select_differing, start_from_rank_0
@@ -63,6 +65,7 @@ class Replica(nn.Module):
             start_from_rank_0(module, common_settings, self._device, timeout_s)
 
         self._lay_out(frozen_names={name for name, p in module.named_parameters() if not p.requires_grad})
+        self._initial_checksums = {name: checksum([p]) for name, p in self._frozen.items()}
         self.last_change = mark(self._device)
         self._local_tensors: list[Tensor] | None = None  # this rank's own values, while the module holds the mean
         self._attachment: Attachment | None = None
@@ -93,7 +96,8 @@ class Replica(nn.Module):
     def attach(self, *optimizers: Optimizer) -> None:
         """Make optimizer.step() call mix() before and exchange() after the update, also if a GradScaler skips that.
 
-        Several optimizers must each step once per training step, in any order. They share one exchange.
+        Several optimizers must each step once per training step, in any order. They share one exchange. A later call
+        replaces the optimizers of an earlier one.
         """
         if not optimizers:
             raise TypeError("attach() needs an optimizer")
@@ -105,10 +109,16 @@ class Replica(nn.Module):
             if parameters.isdisjoint(p for group in optimizer.param_groups for p in group["params"]):
                 raise ValueError("the optimizer updates no parameter of this model: create it from model.parameters()")
 
+            is_sharded = type(optimizer).__name__ == "ZeroRedundancyOptimizer"  # Importing it takes seconds.
+            if is_sharded and getattr(optimizer, "world_size", 1) > self.island_size:
+                raise ValueError(
+                    "ZeroRedundancyOptimizer needs the same gradients on all ranks, but they are local here: "
+                    "use the plain optimizer"
+                )
+
         if self._attachment is None:
             self._attachment = Attachment(self.mix, self.exchange)
-        for optimizer in optimizers:
-            self._attachment.add(optimizer)
+        self._attachment.use(optimizers)
 
     @contextmanager
     def averaged(self) -> Generator[None]:
@@ -123,21 +133,22 @@ class Replica(nn.Module):
 
         # Average copies, so that the parameters stay intact if a rank is lost halfway. A single rank needs none.
         flat = self._flat if dist.get_world_size() > 1 else []
-        statistics = [buffer for buffer in self.module.buffers() if buffer.is_floating_point()]  # e.g. of batch norm
-        tensors = [*flat, *statistics]
-        copies = [tensor.clone() for tensor in tensors]
-        self._mean_over_workers_(copies[: len(flat)])
-        with blame(self.step, self._all_ranks):
-            differing_statistics = select_differing(copies[len(flat) :])  # The sum of a constant mask may overflow.
-        self._mean_over_workers_(differing_statistics)
+        flat_copies = [buffer.clone() for buffer in flat]
+        self._mean_over_workers_(flat_copies, "in averaged()")
+
+        others, other_copies = self._average_other_tensors()
+        tensors = [*flat, *others]
+        copies = [*flat_copies, *other_copies]
 
         _swap_(tensors, copies)
         self._local_tensors = copies
+        n_writes = self._count_writes()
         try:
             yield
         finally:
             self._local_tensors = None
             _swap_(tensors, copies)
+            self._writes_at_exchange += self._count_writes() - n_writes  # The block's writes are gone.
             self.last_change = mark(self._device)
 
     def consensus_distance(self) -> float:
@@ -159,12 +170,12 @@ class Replica(nn.Module):
             for piece, local_piece in zip(buffer.split(SCRATCH_NUMEL), local_buffer.split(SCRATCH_NUMEL), strict=True):
                 mean = piece.clone()
                 if not holds_mean:
-                    self._mean_over_workers_([mean])
+                    self._mean_over_workers_([mean], "in consensus_distance()")
                 difference = mean.sub_(local_piece).to(device)
                 squared_distance += torch.linalg.vector_norm(difference, dtype=torch.float64) ** 2
 
         squared_distance = squared_distance.to(transport_device(self._device))
-        self._mean_over_workers_([squared_distance])
+        self._mean_over_workers_([squared_distance], "in consensus_distance()")
         return squared_distance.sqrt().item()
 
     # Saving and resuming.
@@ -175,13 +186,15 @@ class Replica(nn.Module):
         Every rank saves its own. Like state_dict(), it refers to the live tensors, so save it before the next step.
 
         Args:
-            include_frozen: False stores only a checksum of the frozen parameters, such as the base model under LoRA.
+            include_frozen: False stores only a checksum of the parameters that have stayed frozen and unchanged since
+                wrapping, such as the base model under LoRA.
         """
         self._require_local_parameters()
         if self._guard.last_call == "mix":
             raise RuntimeError("training_state() was called between mix() and exchange(): call it after exchange()")
 
-        omitted = [] if include_frozen else self._frozen.values()
+        frozen = {} if include_frozen else self._frozen
+        omitted = [p for name, p in frozen.items() if checksum([p]) == self._initial_checksums.get(name)]
         return collect_state(self.module, type(self).__name__, self.in_flight(), omitted)
 
     def load_training_state(self, state: TrainingState) -> None:
@@ -222,13 +235,13 @@ class Replica(nn.Module):
 
     # Collectives over all ranks.
 
-    def _mean_over_workers_(self, tensors: list[Tensor]) -> None:
-        """Replace each tensor with its weighted mean over all ranks. A collective."""
+    def _mean_over_workers_(self, tensors: list[Tensor], activity: str = "averaging") -> None:
+        """Replace each tensor with its weighted mean over all ranks. A collective, for which all name one activity."""
         if not tensors or dist.get_world_size() == 1:
             return
 
         with blame(self.step, self._all_ranks):
-            ranks_agree = are_equal(tensors)
+            ranks_agree = require_lockstep(f"{activity} after step {self.step}", tensors)
             if ranks_agree:  # as before the first step
                 return
 
@@ -240,6 +253,22 @@ class Replica(nn.Module):
                     piece.div_(dist.get_world_size())
                 if staged is not tensor:
                     tensor.copy_(staged)
+
+    def _average_other_tensors(self) -> tuple[list[Tensor], list[Tensor]]:
+        """Return the tensors outside the flat buffers that averaged() replaces, and their means. A collective.
+
+        These are the buffers, such as the statistics of batch norm, and frozen parameters that the loop has changed.
+        """
+        buffers = {name: buffer for name, buffer in self.module.named_buffers() if buffer.is_floating_point()}
+        frozen = {name: p.data for name, p in self._frozen.items() if p.is_floating_point()}
+        with blame(self.step, self._all_ranks):
+            differing = select_differing(buffers | frozen)  # The sum of a constant mask may overflow.
+
+        # A forward pass in the block may change any buffer, so all of them are restored afterward.
+        tensors = buffers | differing
+        means = {name: tensor.clone() for name, tensor in tensors.items()}
+        self._mean_over_workers_([means[name] for name in differing], "in averaged()")
+        return list(tensors.values()), list(means.values())
 
     def _all_ranks(self) -> Iterable[int]:
         return range(dist.get_world_size())
@@ -322,6 +351,15 @@ class Replica(nn.Module):
                 f"{min(self._unfrozen_names)} was unfrozen, but an island's DDP does not average its gradient: "
                 "unfreeze it before wrapping the module, or use island_size = 1"
             )
+
+        names = " and ".join(sorted(self._unfrozen_names))
+        compare_with_other_ranks = partial(require_lockstep, f"unfreezing {names} after step {self.step}")
+        try:
+            with blame(self.step, self._all_ranks):
+                run_interruptibly(compare_with_other_ranks, self._device, self._timeout_s)
+        except PeerError as error:
+            error.add_note(f"If no rank was lost: all ranks must unfreeze {names} in the same step")
+            raise
         self._change_layout(self._frozen.keys() - self._unfrozen_names)
 
     def _exchanged_parameters(self) -> list[nn.Parameter]:
@@ -373,19 +411,30 @@ def flatten_parameters(module: nn.Module, *, multiple_of: int = 1, skip: Collect
         buffer = torch.zeros(_round_up(sum(sizes), multiple_of), dtype=dtype, device=members[0].device)
 
         for p, slot in zip(members, buffer[: sum(sizes)].split(sizes), strict=True):
-            p.data = slot[: p.numel()].view(p.shape).copy_(p.detach())
+            p.data = _view_like(p, slot[: p.numel()]).copy_(p.detach())
         buffers.append(buffer)
 
     return buffers
 
 
+def _view_like(p: Tensor, values: Tensor) -> Tensor:
+    """Return a view of a 1-D tensor with the shape and the memory format of p, such as channels_last."""
+    if p.is_contiguous():
+        return values.view(p.shape)
+    return values.as_strided(p.shape, torch.empty_like(p, device="meta").stride())
+
+
 def _before_forward(replica: nn.Module, _inputs: object) -> None:
-    """Watch the forward passes of training. As a hook, this also runs if a subclass overrides forward()."""
+    """Watch the forward passes outside averaged(). As a hook, this also runs if a subclass overrides forward()."""
     assert isinstance(replica, Replica)
-    is_training = replica.training and torch.is_grad_enabled() and replica._local_tensors is None
-    if is_training and not torch.compiler.is_compiling():
+    if replica._local_tensors is not None or torch.compiler.is_compiling():
+        return
+
+    if replica.training and torch.is_grad_enabled():
         replica._note_unfrozen()  # A loop may freeze them again before its update.
         replica._guard.require_exchanges()
+    elif replica._guard.last_call == "exchange":
+        replica._guard.look()  # An evaluation may have swapped in other weights, which the exchange is now sending.
 
 
 def _round_up(n: int, multiple: int) -> int:

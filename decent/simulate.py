@@ -40,8 +40,10 @@ def simulate(
         gossip_every: As in DecentDP. In place of "auto", pass a function that returns the value for a step.
         combine: A mixing rule like DecentDP.combine, which gets one worker's x and Wx.
     """
-    xs = stack_parameters(modules)
-    mix_ = mixing(xs, topology, comm_dtype=comm_dtype, gossip_every=gossip_every, combine=combine)
+    mixers = [
+        mixing(buffer, topology, comm_dtype=comm_dtype, gossip_every=gossip_every, combine=combine)
+        for buffer in _split_into_buffers(stack_parameters(modules), modules[0])
+    ]
 
     for step in range(n_steps):
         # Compute each worker's gradient at its own, unmixed parameters.
@@ -57,7 +59,8 @@ def simulate(
         # Mix the parameters. In step 0 all workers are still equal.
         if step > 0:
             xs = stack_parameters(modules)
-            mix_(xs, step)
+            for mix_, buffer in zip(mixers, _split_into_buffers(xs, modules[0]), strict=True):
+                mix_(buffer, step)
             _unstack_parameters_(modules, xs)
 
         for optimizer in optimizers:
@@ -117,6 +120,15 @@ def stack_parameters(modules: Sequence[nn.Module]) -> list[Tensor]:
     return [torch.stack([p.detach().double() for p in replicas]) for replicas in _replicas(modules)]
 
 
+def _split_into_buffers(xs: Sequence[Tensor], module: nn.Module) -> list[list[Tensor]]:
+    """Return views of the stacked parameters as DecentDP lays them out: by dtype, and each in its memory order."""
+    buffers: dict[torch.dtype, list[Tensor]] = {}
+    for x, (p,) in zip(xs, _replicas([module]), strict=True):
+        in_memory_order = x.permute(0, *(1 + dim for dim in p.dim_order()))
+        buffers.setdefault(p.dtype, []).append(in_memory_order)
+    return list(buffers.values())
+
+
 @torch.no_grad()
 def _unstack_parameters_(modules: Sequence[nn.Module], xs: Sequence[Tensor]) -> None:
     for replicas, values in zip(_replicas(modules), xs, strict=True):
@@ -141,7 +153,7 @@ def _replicas(modules: Sequence[nn.Module]) -> list[tuple[nn.Parameter, ...]]:
 
 def _flatten(xs: Sequence[Tensor]) -> Tensor:
     """Return the flat buffers of all workers, (n, d), in DecentDP's layout."""
-    aligned = [pad(x.detach().flatten(1), (0, _alignment_padding(x))) for x in xs]
+    aligned = [pad(x.detach().reshape(len(x), x[0].numel()), (0, _alignment_padding(x))) for x in xs]
     flat = torch.cat(aligned, dim=1)
     n_workers, size = flat.shape
     return pad(flat, (0, -size % (BLOCK * n_workers)))

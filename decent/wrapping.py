@@ -1,7 +1,7 @@
 """The start of a Replica: checking that a module can be wrapped, and giving all ranks the same values."""
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from itertools import zip_longest
 from numbers import Real
@@ -20,8 +20,8 @@ def require_wrappable(module: nn.Module, timeout_s: float | None) -> None:
     """Raise a TypeError or a ValueError if a Replica cannot be made of these arguments. It needs no other rank."""
     if not isinstance(module, nn.Module):
         raise TypeError(f"the module to wrap must be a torch.nn.Module, not a {type(module).__name__}")
-    if isinstance(module, nn.parallel.DistributedDataParallel):
-        raise TypeError("the module is already wrapped in DistributedDataParallel: pass its .module instead")
+    if isinstance(module, nn.parallel.DistributedDataParallel) or hasattr(module, "resume_exchange"):
+        raise TypeError(f"the module is already wrapped in {type(module).__name__}: pass its .module instead")
     if timeout_s is not None and not (isinstance(timeout_s, int | float) and 0 < timeout_s < math.inf):
         raise ValueError(f"timeout_s = {timeout_s!r} must be a positive number of seconds, or None")
 
@@ -35,11 +35,33 @@ def require_wrappable(module: nn.Module, timeout_s: float | None) -> None:
     if len(devices) > 1:
         raise ValueError(f"the trainable parameters are on {' and '.join(sorted(devices))}: move them to one device")
 
+    _require_no_aliases(module)
+    for name, layer in module.named_modules():
+        is_embedding = isinstance(layer, nn.Embedding | nn.EmbeddingBag)
+        if is_embedding and layer.max_norm is not None and layer.weight.requires_grad:
+            raise ValueError(
+                f"{name or 'the embedding'} has max_norm, so its forward pass changes the weights while they are being "
+                "sent: renormalize them after the update instead"
+            )
+
+
+def _require_no_aliases(module: nn.Module) -> None:
+    """Raise a ValueError if two parameters are views of the same values, which flat buffers would separate."""
+    first_at: dict[tuple[torch.UntypedStorage, int], tuple[str, Tensor]] = {}
+    for name, p in module.named_parameters():
+        first_name, first = first_at.setdefault((p.untyped_storage(), int(p.storage_offset())), (name, p))
+        have_values = p.numel() > 0 and first.numel() > 0
+        if first is not p and have_values and (p.requires_grad or first.requires_grad):
+            raise ValueError(
+                f"{first_name} and {name} share memory, but are separate parameters, so wrapping would untie them: "
+                "use one parameter in both places, and transpose it in forward() if needed"
+            )
+
 
 def require_valid_shares(shares: Sequence[float], world_size: int) -> None:
     """Raise a ValueError unless there are no shares, or a positive one for each rank."""
-    are_positive = all(isinstance(share, Real) and share > 0 for share in shares)
-    if len(shares) not in (0, world_size) or not are_positive:
+    has_valid_length = isinstance(shares, Collection) and len(shares) in (0, world_size)
+    if not has_valid_length or not all(isinstance(share, Real) and share > 0 for share in shares):
         raise ValueError(f"shares = {shares!r} must have a positive batch size for each of the {world_size} ranks")
 
 
@@ -64,22 +86,28 @@ def start_from_rank_0(
     _require_same_facts(world.all_gather(facts))
 
     # Usually the ranks have made most weights from the same seed, or have read them from the same file.
-    broadcast(select_differing(list(tensors.values())))
+    broadcast(list(select_differing(tensors).values()))
 
 
-def select_differing(tensors: list[Tensor]) -> list[Tensor]:
-    """Return those of the tensors that are not bitwise identical on all ranks. A collective."""
+def select_differing(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors that all ranks have in the same shape, but with different values. A collective."""
     world = World.from_env()
-    if not tensors or world.world_size == 1:
-        return []
+    if world.world_size == 1:
+        return {}
 
-    per_rank = world.all_gather([checksum([tensor]) for tensor in tensors])
-    return [tensor for tensor, *checksums in zip(tensors, *per_rank, strict=True) if len(set(checksums)) > 1]
+    per_rank = world.all_gather({_describe(name, tensor): checksum([tensor]) for name, tensor in tensors.items()})
+    differing = {}
+    for name, tensor in sorted(tensors.items()):
+        checksums = {checksums.get(_describe(name, tensor)) for checksums in per_rank}
+        if len(checksums) > 1 and None not in checksums:
+            differing[name] = tensor
+    return differing
 
 
 def _describe(name: str, tensor: Tensor) -> str:
     role = "trainable " if tensor.requires_grad else ""
-    return f"{role}{name} {list(tensor.shape)} {tensor.dtype}"
+    memory_format = f" with strides {tensor.stride()}" if tensor.requires_grad and not tensor.is_contiguous() else ""
+    return f"{role}{name} {list(tensor.shape)} {tensor.dtype}{memory_format}"
 
 
 def _require_same_facts(per_rank: list[list[str]]) -> None:

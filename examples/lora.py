@@ -29,6 +29,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer, get_cosine_schedul
 from decent import DecentDP, DiLoCo, World
 
 BASE_MODEL = "distilbert/distilgpt2"
+COMM_DTYPES = ["float32", "bfloat16", "int8", "int4", "int1", "auto"]
 Model = DecentDP | DiLoCo | DistributedDataParallel
 
 
@@ -39,7 +40,7 @@ def parse_args() -> argparse.Namespace:
         parser.add_argument(option, default=default, help=f"{text} (default: %(default)s)", **kwargs)
 
     add("--backend", "gossip", "data-parallel method", choices=["gossip", "diloco", "ddp"])
-    add("--comm-dtype", "float32", "what gossip and DiLoCo send, such as int8")
+    add("--comm-dtype", "float32", "what gossip and DiLoCo send", choices=COMM_DTYPES)
     add("--steps", 40, "optimizer steps", type=positive)
     add("--context-length", 32, "tokens per sequence", type=positive)
     add("--micro-batch-size", 1, "sequences per forward pass", type=positive)
@@ -52,8 +53,10 @@ def parse_args() -> argparse.Namespace:
     args = parser.parse_args()
     if args.backend == "ddp" and args.comm_dtype != "float32":
         parser.error(f"--comm-dtype {args.comm_dtype} needs --backend gossip or diloco")
-    if args.resume and not args.resume.is_dir():
-        parser.error(f"--resume {args.resume} is not a directory")
+    if args.backend == "diloco" and args.comm_dtype not in ("float32", "int8", "auto"):
+        parser.error(f"--comm-dtype {args.comm_dtype} needs --backend gossip")
+    if args.resume and not any(args.resume.glob("rank*.pt")):
+        parser.error(f"--resume {args.resume} is not a checkpoint: name a directory such as {args.out}/step-20")
     return args
 
 

@@ -122,7 +122,24 @@ def half_on_meta():
     return nn.Sequential(nn.Linear(2, 2), nn.Linear(2, 2, device="meta"))
 
 
+def tied_by_storage():
+    module = nn.Sequential(nn.Linear(2, 3), nn.Linear(3, 2))
+    module[1].weight = nn.Parameter(module[0].weight.T)
+    return module
+
+
+def attach_sharded_optimizer(model):
+    from torch.distributed.optim import ZeroRedundancyOptimizer
+
+    model.attach(ZeroRedundancyOptimizer(model.parameters(), torch.optim.SGD, lr=0.1))
+
+
 WRONG_ARGUMENTS = [
+    ("already wrapped in", lambda wrap: wrap(wrap(net()))),
+    ("0.weight and 1.weight share memory", lambda wrap: wrap(tied_by_storage())),
+    ("max_norm", lambda wrap: wrap(nn.Embedding(4, 2, max_norm=1))),
+    ("shares = None must", lambda wrap: wrap(net(), shares=None)),
+    ("ZeroRedundancyOptimizer", lambda wrap: attach_sharded_optimizer(wrap(net()))),
     ("must be a torch.nn.Module, not a generator", lambda wrap: wrap(net().parameters())),
     ("already wrapped in DistributedDataParallel", lambda wrap: wrap(nn.parallel.DistributedDataParallel(net()))),
     ("no parameter that requires a gradient", lambda wrap: wrap(net().requires_grad_(False))),
@@ -141,7 +158,13 @@ WRONG_ARGUMENTS = [
     ("but rank 0 has trainable 0.weight", lambda wrap: wrap((net, adapter_net)[dist.get_rank()]())),
     ("int8", lambda wrap: wrap(net(), comm_dtype=("float32", "int8")[dist.get_rank()])),
 ]
-WRONG_OUTER_OPTIMIZERS = [{"every": 0}, {"every": 2.5}, {"lr": -1}, {"lr": "0.7"}, {"momentum": 1}]
+WRONG_OUTER_OPTIMIZERS = [{"every": 0}, {"every": 2.5}, {"lr": -1}, {"lr": 0}, {"lr": "0.7"}, {"momentum": 1}]
+WRONG_GOSSIP_OPTIONS = {
+    "topology = [0] must be a name: unlike DDP, DecentDP takes no device_ids": {"topology": [0]},
+    'topology = "star" is not one of': {"topology": "star"},
+    "island_size = 3 does not fit": {"island_size": 3},
+    "local_world_size = '2' must be an integer": {"local_world_size": "2"},
+}
 
 
 @in_workers(2)
@@ -154,6 +177,22 @@ def test_argument_that_cannot_work_is_named_on_every_rank():
         [(name, value)] = options.items()
         with pytest.raises(ValueError, match=re.escape(f"{name} = {value!r} must be")):
             DiLoCo(net(), **options)
+
+    for message, options in WRONG_GOSSIP_OPTIONS.items():
+        with pytest.raises((TypeError, ValueError), match=f"^{re.escape(message)}"):
+            DecentDP(net(), **options)
+
+
+@in_workers(1)
+def test_mixing_rule_must_return_the_new_values():
+    class InPlace(DecentDP):
+        def combine(self, x, wx):
+            x.lerp_(wx, 0.5)
+
+    model = InPlace(net())
+    model.exchange()
+    with pytest.raises(TypeError, match=r"combine\(\) must return a tensor with the shape of x"):
+        model.mix()
 
 
 def refuse_wrong_shares(wrap):

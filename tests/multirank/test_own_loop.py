@@ -78,7 +78,7 @@ def test_several_attached_optimizers_share_one_exchange():
     model = WRAPPERS["gossip"](net())
     optimizers = [torch.optim.SGD([p], lr=0.1) for p in model.parameters()]
     model.attach(*optimizers)
-    model.attach(optimizers[0])  # A second call changes nothing.
+    model.attach(*optimizers)  # A second call changes nothing.
     for step in range(4):
         model.zero_grad()
         loss_of(model, step).backward()

@@ -1,0 +1,226 @@
+"""Things that people do to a model under DDP. Each either works with DecentDP and DiLoCo too, or raises an error."""
+
+import copy
+from itertools import product
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from decent import DecentDP, DiLoCo
+from decent.checksum import are_equal
+from decent.errors import PeerError
+from decent.simulate import simulate
+from tests.multirank.own_loop import WRAPPERS, adapter_net, equal, loss_of, net, train, values_of
+from tests.multirank.workers import in_workers
+
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), lr=0.1)
+
+
+@in_workers(2)
+def test_loading_weights_after_wrapping_equals_loading_them_before():
+    for name in ("gossip", "DiLoCo", "DiLoCo in int8"):
+        before = WRAPPERS[name](net(seed=1))
+        after = WRAPPERS[name](net(seed=0))
+        after.module.load_state_dict(net(seed=1).state_dict())
+
+        for model in (before, after):
+            train(model, sgd(model), range(5))
+        assert equal(values_of(before), values_of(after)), name
+
+
+def evaluate_other_weights(model, copy_):
+    """Evaluate as with a moving average: swap other weights in, and then the model's own back."""
+    own_values = values_of(model)
+    with torch.no_grad():
+        for values in (values_of(net(seed=1)), own_values):
+            for p, value in zip(model.parameters(), values, strict=True):
+                copy_(p, value)
+            loss_of(model, 0)
+
+
+SWAPS = [lambda p, value: p.copy_(value), lambda p, value: p.data.copy_(value)]
+
+
+@in_workers(2)
+def test_swapping_weights_is_harmless_inside_averaged_and_an_error_outside():
+    for copy_ in SWAPS:
+        reference = WRAPPERS["gossip"](net())
+        train(reference, sgd(reference), range(4))
+
+        model = WRAPPERS["gossip"](net())
+        train(model, sgd(model), range(2))
+        with model.averaged():
+            evaluate_other_weights(model, copy_)
+        train(model, sgd(model), range(2, 4))
+        assert equal(values_of(model), values_of(reference))
+
+        evaluate_other_weights(model, copy_)
+        with pytest.raises(RuntimeError, match="changed after exchange"):
+            model.mix()
+
+
+@in_workers(2)
+def test_averaged_on_one_rank_does_not_pair_with_an_outer_step_of_the_other():
+    model = DiLoCo(net(), every=2)
+    train(model, sgd(model), [0])
+
+    calls = [model.averaged().__enter__, lambda: train(model, sgd(model), [1])]
+    message = r"rank 0 is in averaged\(\) after step 1, but rank 1 is in the outer step after step 2"
+    with pytest.raises(RuntimeError, match=message):
+        calls[dist.get_rank()]()
+
+
+@in_workers(2)
+def test_ranks_that_unfreeze_different_layers_are_told_so():
+    for wrap in WRAPPERS.values():
+        module = nn.Sequential(*(nn.Linear(2, 2, bias=False) for _ in range(3)))
+        module[:2].requires_grad_(False)
+        model = wrap(module)
+        module[dist.get_rank()].requires_grad_()
+        with pytest.raises(RuntimeError, match=r"rank 0 is unfreezing 0\.weight .* rank 1 is unfreezing 1\.weight"):
+            model.mix()
+
+
+@in_workers(2)
+def test_rank_that_unfreezes_alone_names_the_parameter_when_it_gives_up():
+    model = DecentDP(adapter_net(), timeout_s=1)
+    model.module[0].requires_grad_()
+    if dist.get_rank() == 0:
+        with pytest.raises(PeerError, match=r"all ranks must unfreeze 0\.weight in the same step"):
+            model.mix()
+        dist.send(torch.zeros(1), 1)
+    else:
+        dist.recv(torch.zeros(1), 0)
+        model.mix()  # This completes the collective that rank 0 has left behind.
+
+
+def convolutions():
+    torch.manual_seed(0)
+    return nn.Sequential(nn.Conv2d(16, 32, 3), nn.Conv2d(32, 16, 3)).to(memory_format=torch.channels_last)
+
+
+def backward_on_images(module, rank, step):
+    images = torch.randn(2, 16, 6, 6, generator=torch.Generator().manual_seed(100 * step + rank))
+    module(images).square().mean().backward()
+
+
+@in_workers(2)
+def test_parameters_keep_their_memory_format():
+    model = DecentDP(convolutions(), "exp", gossip_every=3)
+    assert [p.stride() for p in model.parameters()] == [p.stride() for p in convolutions().parameters()]
+    assert equal(values_of(model), values_of(convolutions()))
+
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1, momentum=0.9)
+    model.attach(optimizer)
+    model.average_also(lambda: [state["momentum_buffer"] for state in optimizer.state.values()], every=1)
+    backward_on_images(model, dist.get_rank(), step=0)
+    optimizer.step()
+    model.mix()
+    assert are_equal(state["momentum_buffer"] for state in optimizer.state.values())
+
+
+class TwoDtypes(nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.convolutions = convolutions()
+        self.head = nn.Linear(64, 100, dtype=torch.float64)
+
+    def forward(self, images):
+        return self.head(self.convolutions(images).flatten(1).double())
+
+
+@in_workers(2)
+def test_simulation_has_the_fragments_of_a_model_with_several_dtypes_and_memory_formats():
+    model = DecentDP(TwoDtypes(), "exp", gossip_every=2)
+    simulated = [copy.deepcopy(model.module) for _ in range(2)]
+    simulate(simulated, list(map(sgd, simulated)), model.topology, backward_on_images, n_steps=5, gossip_every=2)
+
+    optimizer = sgd(model)
+    model.attach(optimizer)
+    for step in range(5):
+        optimizer.zero_grad()
+        backward_on_images(model, dist.get_rank(), step)
+        optimizer.step()
+    model.wait()
+    torch.testing.assert_close(values_of(model), values_of(simulated[dist.get_rank()]), atol=1e-5, rtol=0)
+
+
+@in_workers(2)
+def test_frozen_teacher_that_follows_the_student_is_averaged_and_saved():
+    def wrap():
+        return DecentDP(nn.ModuleDict({"student": adapter_net(), "teacher": nn.Linear(1, 1).requires_grad_(False)}))
+
+    model = wrap()
+    teacher = model.module.teacher.weight
+    teacher.data.fill_(dist.get_rank())
+    with model.averaged():
+        assert teacher.item() == 0.5
+    assert teacher.item() == dist.get_rank()
+
+    state = model.training_state(include_frozen=False)
+    assert state["omitted"].keys() == {"student.0.weight", "teacher.bias"}
+    resumed = wrap()
+    resumed.load_training_state(state)
+    assert equal(values_of(resumed), values_of(model))
+
+
+@in_workers(2)
+def test_buffer_that_has_grown_on_one_rank_stays_local():
+    module = net()
+    module.register_buffer("cache", torch.ones(2), persistent=False)
+    module.register_buffer("statistic", torch.zeros(1))
+    model = DecentDP(module)
+
+    module.cache = torch.ones(2 + dist.get_rank())
+    module.statistic += dist.get_rank()
+    if dist.get_rank() == 1:
+        module.register_buffer("late", torch.ones(1))
+    with model.averaged():
+        assert module.cache.tolist() == [1] * (2 + dist.get_rank())
+        assert module.statistic.item() == 0.5
+
+
+@in_workers(2)
+def test_closure_runs_before_the_mix():
+    for wrap, by_keyword in product(WRAPPERS.values(), (False, True)):
+        reference = wrap(net())
+        train(reference, sgd(reference), range(4))
+
+        model = wrap(net())
+        optimizer = sgd(model)
+        model.attach(optimizer)
+        for step in range(4):
+
+            def closure(model=model, step=step):
+                model.zero_grad()
+                loss = loss_of(model, step)
+                loss.backward()
+                return loss
+
+            loss = optimizer.step(closure=closure) if by_keyword else optimizer.step(closure)
+            assert loss > 0
+        model.wait()
+        assert equal(values_of(model), values_of(reference))
+
+
+@in_workers(2)
+def test_new_optimizer_takes_the_place_of_the_attached_one():
+    reference = WRAPPERS["gossip"](net())
+    train(reference, sgd(reference), range(6))
+
+    model = WRAPPERS["gossip"](net())
+    first, second = sgd(model), sgd(model)
+    for step, optimizer in enumerate([first, first, second, second, first, first]):
+        model.attach(optimizer)
+        model.zero_grad()
+        loss_of(model, step).backward()
+        optimizer.step()
+    model.wait()
+    assert equal(values_of(model), values_of(reference))
+
+    with pytest.raises(RuntimeError, match=r"a later attach\(\) has replaced this optimizer"):
+        second.step()
