@@ -14,12 +14,14 @@ from pathlib import Path
 
 import numpy as np
 
-from data.containers import split_of
+from data.containers import splits_in
 from data.token_files import EXTENSIONS, TOKEN, TokenError, TokenFile, Tokens
 
 BLOCK_TOKENS = 2**18  # A pass over a whole file holds this many tokens at a time.
 
 _NUMBER = re.compile(r"\d+(?![a-zA-Z\d])")  # Matches the number of a shard, but not the 10 of "fineweb10B".
+_TOTAL = re.compile(r"\d-of-(\d+)")  # as in train-00003-of-00010.bin
+_SUSPICIOUS_ZEROS = 2**13  # This is more than the padding of any usual sequence.
 
 
 def list_token_files(data_dir: Path) -> list[Path]:
@@ -34,8 +36,13 @@ def list_token_files(data_dir: Path) -> list[Path]:
 
 
 def list_shards(data_dir: Path, split: str) -> list[Path]:
-    """Return the token files in a directory that are named after a split."""
-    return [path for path in list_token_files(data_dir) if split_of(path.name) == split]
+    """Return the token files in a directory that are named after a split, "train" or "val"."""
+    return [path for path in list_token_files(data_dir) if _split_of_shard(path.name) == split]
+
+
+def _split_of_shard(name: str) -> str | None:
+    """Return the last of the two splits in a name. An earlier one belongs to the dataset's name, as in c4_train_val."""
+    return next((split for split in reversed(splits_in(name)) if split in ("train", "val")), None)
 
 
 def pattern_of(shards: Sequence[Path]) -> Path:
@@ -51,13 +58,23 @@ def pattern_of(shards: Sequence[Path]) -> Path:
     return first if len(shards) == 1 else first.with_name(pattern)
 
 
-def find_gap(shards: Sequence[Path]) -> Path | None:
-    """Return the first shard after which the numbering skips a number, or None."""
+def describe_missing(shards: Sequence[Path]) -> str | None:
+    """Return a warning if the shards' numbers show that some are missing."""
+    n_missing_after: dict[Path, int] = {}
     for shard, next_shard in itertools.pairwise(shards):
         numbers = zip(_numbers_in(shard.name), _numbers_in(next_shard.name), strict=True)
-        if any(next_number > number + 1 for number, next_number in numbers):
-            return shard
-    return None
+        n_skipped = max((next_number - number - 1 for number, next_number in numbers), default=0)
+        if n_skipped > 0:
+            n_missing_after[shard] = n_skipped
+
+    stated_total = _TOTAL.search(shards[0].name)
+    n_missing = int(stated_total[1]) - len(shards) if stated_total else sum(n_missing_after.values())
+    if n_missing <= 0:
+        return None
+
+    count = "1 shard is" if n_missing == 1 else f"{n_missing:,} shards are"
+    where = f", the first after {next(iter(n_missing_after)).name}" if n_missing_after else ""
+    return f"{pattern_of(shards)}: {count} missing{where}"
 
 
 def _numbers_in(name: str) -> list[int]:
@@ -104,6 +121,16 @@ class TokenReader:
     def path_at(self, position: int) -> Path:
         """Return the file that holds the token at a position."""
         return self.files[bisect.bisect_right(self.starts, position) - 1].path
+
+    def describe_unwritten(self) -> str | None:
+        """Return a warning if a file ends in zeros, as does one that was allocated in full but written only in part."""
+        for file, end in zip(self.files, self.starts[1:], strict=True):
+            if file.n_tokens >= _SUSPICIOUS_ZEROS and not self[end - _SUSPICIOUS_ZEROS : end].any():
+                return (
+                    f"{file.path}: ends in at least {_SUSPICIOUS_ZEROS:,} zeros, so its download or preparation was "
+                    "probably interrupted; unless they are padding, download or create it again"
+                )
+        return None
 
     def read_into_(self, destination: Tokens, start: int) -> None:
         """Fill an array with the tokens from `start` on. Items beyond the last token are left as they are."""

@@ -28,6 +28,7 @@ Tokens = npt.NDArray[np.uint16]
 EXTENSIONS = (".bin", ".npy")
 LLM_C_HEADER_BYTES = 1024
 
+_LLM_C_MAGIC = (20240520).to_bytes(4, "little")
 _HEAD_BYTES = 2**14  # The checks look at this much of a file.
 _MIN_TOKENS_TO_JUDGE = 32  # Fewer tokens could look like anything.
 _MIN_BYTES_OF_A_FORMAT = 12
@@ -93,6 +94,13 @@ def check_token_file(path: Path) -> TokenFile:
         return plain_file
     except ValueError as error:
         raise ValueError(f"{path}: {error}") from None
+
+
+def explain_large_id(tokens: Tokens, tokenizer_size: int) -> str:
+    """Return why a stretch of a file may contain an id that its tokenizer does not have."""
+    if _LLM_C_MAGIC in tokens.tobytes():
+        return "it contains the header of an llm.c shard, so files were concatenated; use them as separate shards"
+    return f"the tokenizer ends at {tokenizer_size - 1}, so the file is damaged or has another tokenizer"
 
 
 def _check_npy(path: Path, head: bytes, n_bytes: int) -> TokenFile:
@@ -165,7 +173,8 @@ def _require_no_other_format(head: bytes) -> None:
     if container:
         raise ValueError(f"has the {container} format, and is not a token file; tokenize it with `decent prepare`")
 
-    is_text = bool(_TEXT.fullmatch(head)) and len(set(head)) > 8
+    has_only_small_ids = max(head[1::2]) < ord(" ")  # Their upper bytes may all be tabs or line breaks.
+    is_text = bool(_TEXT.fullmatch(head)) and len(set(head)) > 8 and not has_only_small_ids
     if is_text:
         start = head[:40].decode(errors="replace")
         raise ValueError(

@@ -223,6 +223,28 @@ def test_generate_does_without_a_cache_that_a_change_has_broken(monkeypatch, cha
         assert_greedy_tokens_are_the_most_likely(sensitive_model(TINY, 64))
 
 
+def test_generate_does_without_the_cache_if_forward_reacts_to_end_of_text(monkeypatch):
+    """Document masking is such a change. A random text would almost never contain the token."""
+    forward = GPT.forward
+
+    def forward_by_document(model, idx):
+        logits, _ = forward(model, idx)
+        return logits * (1 + (idx == 50256).cumsum(1))[..., None], None
+
+    monkeypatch.setattr(GPT, "forward", forward_by_document)
+    model = sensitive_model(ModelConfig(n_layers=1, n_heads=1, n_embd=4), 64)
+    with pytest.warns(UserWarning, match="the key-value cache gives other logits"):
+        continued(model, tokens(1, 3), 10, vocab_size=50257)
+
+
+def test_model_with_an_output_layer_of_its_own_loads_its_weights():
+    saved, loaded = (GPT(TINY, CONTEXT) for _ in range(2))
+    for model in (saved, loaded):
+        model.lm_head = torch.nn.Linear(2, 2, bias=False)
+    loaded.load_weights_(saved.state_dict())
+    assert torch.equal(loaded.lm_head.weight, saved.lm_head.weight)
+
+
 @pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
 def test_rounding_does_not_turn_the_cache_off(dtype):
     model = sensitive_model(TINY, 64).to(dtype)

@@ -1,6 +1,6 @@
 """Protocols for the model and the dataset, so that this package need not import model.py or data/."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager
 from functools import cached_property
 from pathlib import Path
@@ -34,6 +34,9 @@ class Dataset(Protocol):
     """data.loader.WindowDataset."""
 
     description: str
+
+    @property
+    def warnings(self) -> Sequence[str]: ...
 
     @cached_property
     def identity(self) -> dict[str, str]: ...

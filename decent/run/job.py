@@ -78,6 +78,8 @@ class Run:
         summary.log_launcher_advice(world)
         summary.log_method_and_model(world, cfg, self.workers_per_node, gpt)
         logger.info(dataset.description)
+        for warning in dataset.warnings:
+            logger.warning(warning)
 
         log = RunLog(world, cfg, directory.path, gpt, dataset.identity, dataset)
         if is_second_stage:

@@ -27,7 +27,9 @@ def read_checkpoint(saved: dict[str, Any], directory: Path) -> tuple[dict[str, A
     """Return the sizes and the weights in the contents of a checkpoint file, which lies in `directory`."""
     state = next((saved[key] for key in _WEIGHTS_KEYS if isinstance(saved.get(key), dict)), saved)
     weights = _without_prefixes(state)
-    for name in ("wte.weight", "wpe.weight"):
+    if "lm_head.weight" in weights:  # safetensors stores only one name of a tied pair.
+        weights.setdefault("wte.weight", weights["lm_head.weight"])
+    for name in ("wte.weight", "wpe.weight", "h.0.attn.c_attn.weight"):
         if name not in weights:
             raise ValueError(f"it has no parameter {name}; the weights must have the names that nanoGPT gives them")
 
@@ -53,8 +55,8 @@ def _without_prefixes(state: dict[str, Any]) -> dict[str, Tensor]:
     """Return the tensors under model.py's names, without what torch.compile and data-parallel wrappers have added."""
     tensors = {str(name).replace("_orig_mod.", ""): value for name, value in state.items() if isinstance(value, Tensor)}
 
-    embedding_name = next((name for name in tensors if name.endswith("wte.weight")), "")
-    wrappers = embedding_name.removesuffix("wte.weight").removesuffix("transformer.")  # For example, "module.".
+    embedding_name = next((name for name in tensors if name.endswith("wpe.weight")), "")
+    wrappers = embedding_name.removesuffix("wpe.weight").removesuffix("transformer.")  # For example, "module.".
     return {name.removeprefix(wrappers).removeprefix("transformer."): tensor for name, tensor in tensors.items()}
 
 

@@ -1,12 +1,13 @@
 """data/shards.py: a directory of shards is the same dataset as their concatenation."""
 
 import os
+import re
 import resource
 
 import numpy as np
 import pytest
 import torch
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from data.loader import TokenDataset, TokenError
@@ -44,6 +45,7 @@ def few_descriptors():
     digits=st.sampled_from([1, 6]),
     sampling=st.sampled_from(["random", "epochs"]),
 )
+@example(cuts={2848}, form="plain", digits=1, sampling="random")  # The bytes of the last shard are all printable.
 def test_shards_give_the_batches_of_one_file(tmp_path_factory, concatenated, cuts, form, digits, sampling):
     folder = write_shards(tmp_path_factory.mktemp("shards"), np.split(IDS, [100, *sorted(cuts)]), form, digits=digits)
     sharded, single = (TokenDataset(data_dir, 64, 42, sampling=sampling) for data_dir in (folder, concatenated))
@@ -98,6 +100,8 @@ def test_identity_follows_the_contents_and_not_the_place(shards, tmp_path):
     ("train", "val"),
     [
         ("tiny_shakespeare_train.bin", "tiny_shakespeare_val.bin"),
+        ("dev_docs_train_000001.bin", "dev_docs_val_000000.bin"),
+        ("c4_train_train_000001.bin", "c4_train_val_000000.bin"),
         ("train.npy", "validation.npy"),
         ("TRAIN-00000-of-00001.NPY", "val.bin"),
     ],
@@ -110,11 +114,68 @@ def test_other_names_of_splits_are_found(tmp_path, train, val):
     assert TokenDataset(tmp_path, 8, 42).n_tokens == {"train": 2900, "val": 100}
 
 
-def test_description_mentions_missing_and_ignored_shards(shards):
-    assert "missing" not in TokenDataset(shards, 8, 42).description
-    (shards / "fineweb_train_000002.bin").unlink()
-    assert "the shard after fineweb_train_000001.bin is missing" in TokenDataset(shards, 8, 42).description
+def test_missing_shards_are_counted(tmp_path):
+    shards = write_shards(tmp_path / "shards", np.split(IDS, 10))
+    assert not TokenDataset(shards, 8, 42).warnings
 
+    for number in (2, 5, 6):
+        (shards / f"fineweb_train_00000{number}.bin").unlink()
+    [warning] = TokenDataset(shards, 8, 42).warnings
+    assert warning.endswith("fineweb_train_*.bin: 3 shards are missing, the first after fineweb_train_000001.bin")
+
+
+def test_shards_that_state_their_number_reveal_missing_last_ones(tmp_path):
+    for name in ("val.bin", "train-00000-of-00003.bin", "train-00001-of-00003.bin"):
+        (tmp_path / name).write_bytes(plain(IDS))
+    [warning] = TokenDataset(tmp_path, 8, 42).warnings
+    assert "1 shard is missing" in warning
+
+
+@pytest.mark.parametrize("form", FORMATS)
+def test_preallocated_file_whose_download_has_stopped_gets_a_warning(tmp_path, form):
+    shards = write_shards(tmp_path / "shards", [IDS, IDS, [*IDS, *[0] * 10_000], [*IDS, *[0] * 1000]], form)
+    [warning] = TokenDataset(shards, 8, 42).warnings
+    assert re.search(r"fineweb_train_000002\.\w+: ends in at least 8,192 zeros", warning)
+
+
+def test_tokens_of_a_single_file_are_an_array(concatenated):
+    assert TokenDataset(concatenated, 8, 42).tokens["val"].max() == 99
+
+
+@pytest.mark.parametrize(
+    ("content", "message"),
+    [
+        (plain(IDS) + llm_c(IDS), "contains the header of an llm.c shard"),
+        (np.random.default_rng(0).random(3000, np.float32).tobytes(), "is damaged or has another tokenizer"),
+    ],
+    ids=["concatenated", "floats"],
+)
+def test_ids_beyond_the_tokenizer_are_not_blamed_on_the_model_alone(tmp_path, content, message):
+    (tmp_path / "val.bin").write_bytes(plain(IDS))
+    (tmp_path / "train.bin").write_bytes(content)
+    with pytest.raises(TokenError, match=message):
+        TokenDataset(tmp_path, 8, 42, vocab_size=50304)
+
+
+@pytest.mark.parametrize(
+    ("names", "data_dir", "message"),
+    [
+        (["a_train_1.bin", "a_val_0.bin"], "a_train_*.bin", "must be a directory: pass data_dir={}$"),
+        (["a_train_1.bin", "a_val_0.bin"], "a_train_1.bin", "must be a directory: pass data_dir={}$"),
+        (["a_train_1.bin.gz", "a_val_0.bin.gz"], "", r"a_train_1\.bin\.gz is compressed; unpack"),
+        (["train/1.npy", "val/1.npy"], "", "{}/train has token files"),
+        (["fineweb10B/a_train_1.bin", "fineweb10B/a_val_0.bin"], "", "did you mean data_dir={}/fineweb10B"),
+    ],
+)
+def test_near_miss_of_the_directory_gets_its_own_advice(tmp_path, names, data_dir, message):
+    for name in names:
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_bytes(npy(IDS))
+    with pytest.raises(ValueError, match=message.format(tmp_path)):
+        TokenDataset(tmp_path / data_dir, 8, 42)
+
+
+def test_description_mentions_ignored_shards(shards):
     (shards / "train.bin").symlink_to("fineweb_train_000001.bin")
     dataset = TokenDataset(shards, 8, 42)
     assert "only train.bin is read" in dataset.description

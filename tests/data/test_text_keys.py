@@ -56,6 +56,12 @@ def test_fields_are_joined_in_the_order_of_the_options(tmp_path, extension):
     assert documents_of(local_files([only_null_inputs], KEYS)) == DOCUMENTS[2:]
 
 
+@pytest.mark.parametrize("extension", [".json", ".jsonl", ".csv", ".parquet", ".arrow"])
+def test_numeric_answer_is_joined_as_text(tmp_path, extension):
+    path = write_rows(tmp_path / f"a{extension}", [{"question": "What is six times seven?", "answer": 42}])
+    assert documents_of(local_files([path], ("question", "answer"))) == ["What is six times seven?\n42"]
+
+
 def test_fields_of_a_hub_dataset_are_joined(tmp_path, monkeypatch):
     monkeypatch.setattr("huggingface_hub.constants.HF_HUB_OFFLINE", False)
     monkeypatch.setattr("huggingface_hub.HfApi.dataset_info", lambda *_, **__: Mock(sha="1234567890"))

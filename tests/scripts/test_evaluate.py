@@ -1,6 +1,7 @@
 """scripts/evaluate.py against the definition of its numbers, with logits of `transformers`."""
 
 import math
+import os
 import tracemalloc
 
 import numpy as np
@@ -12,6 +13,7 @@ from data.tokenizer import gpt2_encoding
 from model import total_loss
 from scripts import evaluate, export_hf
 from scripts.load_model import load_gpt
+from tests.data.commands import run_main
 from tests.data.token_formats import llm_c, npy, plain
 from tests.models import CONTEXT, save_model
 
@@ -84,6 +86,20 @@ def test_long_file_is_read_in_bounded_memory(tmp_path, monkeypatch, vocab_size):
     assert peak_bytes < len(ids)  # half the size of the file
 
 
+def test_file_that_is_shorter_than_its_meta_json_says_is_refused(tmp_path, refusal):
+    save_model(tmp_path / "best_model.pth")
+    (tmp_path / "a.txt").write_text("The rain falls.\n" * 200)
+    run_main("--input", tmp_path / "a.txt", "--out", tmp_path / "data", "--num-proc=1")
+    os.truncate(tmp_path / "data/train.bin", 100)
+    assert "contains 50 tokens, but" in refusal(evaluate.main, tmp_path, tmp_path / "data/train.bin")
+
+
+def test_directory_is_refused_with_advice_for_this_command(tmp_path, refusal):
+    save_model(tmp_path / "best_model.pth")
+    (tmp_path / "a_val_0.bin").write_bytes(llm_c([1, 2, 3]))
+    assert f"name one of them, such as {tmp_path}/a_val_0.bin" in refusal(evaluate.main, tmp_path, tmp_path)
+
+
 def test_overlapping_windows_skip_the_last_positions(tmp_path, capsys):
     """At its last positions, distilgpt2 predicts the end of the text regardless of the context."""
     save_model(tmp_path / "best_model.pth", vocab_size=50257)
@@ -116,7 +132,7 @@ def test_context_length_option_matches_a_shorter_model(tmp_path, capsys):
     [
         ("a.txt", b"", [], "a.txt: contains no text"),
         ("a.txt", b"\xff", [], "a.txt: not UTF-8 text"),
-        ("a.bin", b"\xff\xff\xff\xff", [], "a.bin: contains token id 65535, but the gpt2 tokenizer ends at 50256"),
+        ("a.bin", b"\xff\xff\xff\xff", [], "a.bin: contains token id 65535, but the tokenizer ends at 50256"),
         ("a.txt", b"a", ["--stride", "17"], "--stride 17: must be between 1 and the context length, 16"),
         ("a.txt", b"a", ["--max-tokens", "9"], "--max-tokens 9: must be at least 2, and needs a token file"),
         ("a.npy", npy([]), [], "a.npy: contains no text"),

@@ -53,6 +53,13 @@ def test_change_late_in_the_context_is_not_exported(tmp_path):
         export_hf.write_model(gpt, gpt2_encoding(4096), tmp_path)
 
 
+def test_change_at_the_end_of_a_document_is_not_exported(tmp_path):
+    gpt = save_model(tmp_path / "best_model.pth")
+    gpt.wte.register_forward_hook(lambda _, ids, x: x * (ids[0] != 50256)[..., None])
+    with pytest.raises(ValueError, match="different logits"):
+        export_hf.write_model(gpt, gpt2_encoding(), tmp_path)
+
+
 def narrow_mlp(gpt):
     gpt.h[0].mlp.c_fc, gpt.h[0].mlp.c_proj = torch.nn.Linear(8, 16), torch.nn.Linear(16, 8)
 
@@ -106,6 +113,21 @@ def test_special_tokens_survive_fine_tuning_and_export(tmp_path, settings):
     assert sorted(after.all_special_ids) == sorted(before.all_special_ids)
     config = AutoConfig.from_pretrained(exported)
     assert (config.bos_token_id, config.pad_token_id) == (before.bos_token_id or 0, before.pad_token_id)
+
+
+def test_chat_template_and_automatic_first_token_survive_an_export(tmp_path):
+    save_model(tmp_path / "best_model.pth", vocab_size=4096)
+    original, exported = tmp_path / "original", tmp_path / "exported"
+    assert export_hf.main([str(tmp_path), str(original)]) == 0
+    (original / "tokenizer.json").unlink()
+    (original / "tokenizer_config.json").write_text('{"tokenizer_class": "GPT2Tokenizer", "add_bos_token": true}')
+    (original / "chat_template.jinja").write_text("{{ messages[0].content }}")
+
+    assert export_hf.main([str(original), str(exported)]) == 0
+    before, after = (AutoTokenizer.from_pretrained(folder) for folder in (original, exported))
+    assert after("hi").input_ids == before("hi").input_ids
+    assert before("hi").input_ids[0] == 4095
+    assert after.chat_template == before.chat_template == "{{ messages[0].content }}"
 
 
 def test_export_of_an_older_run_gets_gpt2s_special_tokens(tmp_path):

@@ -66,7 +66,21 @@ def test_checkpoint_of_the_papers_scripts_loads(tmp_path, ours, wrapper):
     assert_equal(gpt.state_dict(), ours)
 
 
-@pytest.mark.parametrize(("name", "save"), [("weights.pt", torch.save), ("weights.safetensors", save_file)])
+def save_without_duplicates(state, path):
+    """Keep one name of the tied pair, as safetensors' save_model does."""
+    save_file({name: tensor for name, tensor in state.items() if "wte" not in name}, path)
+
+
+@pytest.mark.parametrize(
+    ("name", "save"),
+    [
+        ("weights.pt", torch.save),
+        ("weights.safetensors", save_file),
+        ("tied.safetensors", save_without_duplicates),
+        ("model.safetensors", save_file),
+        ("pytorch_model.bin", torch.save),
+    ],
+)
 def test_bare_state_dict_loads_once_the_advice_is_followed(tmp_path, refusal, ours, name, save):
     save(theirs(ours), tmp_path / name)
     advice = f'write the number into {tmp_path}/config.json, as in {{"n_head": 1}}'
@@ -85,6 +99,12 @@ def test_untied_output_layer_is_not_dropped(tmp_path, refusal, ours):
     state = theirs(ours) | {"lm_head.weight": ours["wte.weight"] + 1}
     torch.save({"model": state, "model_args": {"n_head": 2}}, tmp_path / "ckpt.pt")
     assert "lm_head.weight differs from wte.weight" in refusal(sample.main, tmp_path)
+
+
+def test_renamed_layers_are_named(tmp_path, refusal, ours):
+    state = {name.replace("c_attn", "qkv"): tensor for name, tensor in theirs(ours).items()}
+    torch.save({"model": state, "model_args": {"n_head": 2}}, tmp_path / "ckpt.pt")
+    assert "no parameter h.0.attn.c_attn.weight" in refusal(sample.main, tmp_path)
 
 
 def test_other_objects_are_still_refused(tmp_path, refusal):
