@@ -39,6 +39,7 @@ The tables below are generated from `config.py` by `python scripts/print_configu
 
 GOSSIP_KEYS = ("topology", "average_moments_every")  # Backends that do not gossip ignore these.
 BOUND_SIGNS = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
+LARGE_BOUNDS = {10**18: "10^18", 2**63: "2^63"}
 
 
 def tables(section: Section, name: str = "") -> Iterator[str]:
@@ -83,7 +84,11 @@ def values(schema: dict[str, Any]) -> str:
     if schema["type"] == "array":
         return "list of two numbers" if "maxItems" in schema else "list of numbers"
 
-    bounds = [f"{sign} {schema[bound]}" for bound, sign in BOUND_SIGNS.items() if bound in schema]
+    bounds = [
+        f"{sign} {LARGE_BOUNDS.get(schema[bound], schema[bound])}"
+        for bound, sign in BOUND_SIGNS.items()
+        if bound in schema
+    ]
     return f"{schema['type']} {' and '.join(bounds)}".strip()
 
 

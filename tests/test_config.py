@@ -48,6 +48,7 @@ def error(tmp_path, text="", *overrides):
         ("init_from = 'a'\ncheckpoint = 'b'", ['c.toml: init_from = "a" cannot be combined with checkpoint = "b"']),
         ("[model]\nn_embd = 10\nn_heads = 3", ["model.n_embd = 10", "divisible by model.n_heads = 3"]),
         ("[train]\nn_steps = 2000", ["train.lr_schedule.warmup_steps = 2000", "below train.n_steps = 2000"]),
+        ("[train]\nmax_tokens = 1e30", ["train.max_tokens = ", "1000000000000000000"]),
         ("[train.lr_schedule]\nlr = 1e-5", ["train.lr_schedule.eta_min = 6e-05", "lr = 1e-05"]),
         ("[train.lr_schedule]\ndecay_steps = 5", ['decay_steps = 5 applies to the schedule "wsd", not "cosine"']),
         ("[train.lr_schedule]\nname = 'wsd'\ndecay_steps = 599_000", ["exceed train.n_steps", "decay_steps=598000"]),

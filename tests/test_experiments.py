@@ -7,6 +7,8 @@ from collections import Counter
 
 import numpy as np
 import pytest
+import tomli
+import tomli_w
 import torch
 
 from config import load_config
@@ -110,8 +112,8 @@ def test_old_run_keeps_its_sampling_and_codec_and_counts_its_tokens(launcher, tm
 
     run = resume("new", EPOCHS, "train.comm_dtype=auto")
     assert timeless(run) == timeless(resume("plain"))
-    assert lines_with('train.sampling = "epochs" applies to new runs: this one keeps "random"', run)
-    assert lines_with('train.comm_dtype = "auto" applies to new runs: this one keeps "int8"', run)
+    assert lines_with('train.sampling = "epochs" applies to runs that start at step 0: this one keeps "random"', run)
+    assert lines_with('train.comm_dtype = "auto" applies to runs that start at step 0: this one keeps "int8"', run)
     assert lines_with("they were measured with 16 sequences, and now it is 32", run)
     assert run.metrics[-1]["tokens"] == (6 * 8 + 6 * 16) * 8
 
@@ -218,6 +220,34 @@ def test_log_warns_when_a_larger_batch_changes_the_evaluation(launcher, tmp_path
     assert [metrics["val_sequences"] for metrics in run.metrics] == ([63, 63] if keys else [16, 32])
 
 
+@pytest.mark.parametrize("split", ["train", "val"])
+def test_log_warns_only_of_the_split_that_has_changed_even_at_the_same_size(launcher, tmp_path, split):
+    data_dir = shutil.copytree(launcher.corpus, tmp_path / "data")
+    run_in(tmp_path / "log", launcher, f"data_dir={data_dir}", "train.n_steps=5", code=0)
+    np.fromfile(data_dir / f"{split}.bin", "<u2")[::-1].tofile(data_dir / f"{split}.bin")
+    run = run_in(tmp_path / "log", launcher, f"data_dir={data_dir}", "train.n_steps=7", code=0)
+
+    assert re.findall(r"(\w+) are not comparable with those from step 5 on", run.errors[0]) == [f"{split}_loss"]
+    assert (run.dir / "best_model-step-5.pth").exists() == (split == "val")
+
+
+def test_finished_run_still_has_a_best_model_after_its_evaluation_has_changed(launcher, tmp_path):
+    run_in(tmp_path, launcher, code=0)
+    run = run_in(tmp_path, launcher, "train.global_batch_size=16", code=0)
+    assert (run.dir / "best_model.pth").exists()
+
+
+def test_branch_that_begins_within_its_decay_reports_the_drop(launcher, stable_run):
+    cool_down = ("train.lr_schedule.name=wsd", "train.lr_schedule.decay_steps=4", "train.n_steps=13")
+    branch = launcher.run(*STABLE, *cool_down, f"checkpoint={stable_run.dir}/checkpoint/step-000000010", code=0)
+    assert lines_with("; it was 0.01 at step 10", branch)
+
+
+def test_branch_without_tokens_left_is_told_to_raise_them(launcher, stable_run):
+    run = launcher.run("train.max_tokens=1000", f"checkpoint={stable_run.dir}")
+    assert_refused(run, "is already at step 12", "raise train.max_tokens")
+
+
 # --- Explosions ---
 
 TOO_HIGH = ("train.lr_schedule.lr=5", "train.lr_schedule.eta_min=5")
@@ -245,10 +275,39 @@ def test_explosion_at_the_start_of_fine_tuning_is_reported(launcher):
     assert lines_with("No checkpoint is from before the explosion", run)
 
 
+def test_explosion_on_a_new_dataset_is_reported_and_keeps_a_sound_model(launcher, distinct, tmp_path):
+    run_in(tmp_path, launcher, code=0)
+    run = run_in(tmp_path, launcher, distinct, *TOO_HIGH, "train.n_steps=30", code=0)
+
+    assert lines_with("The loss has exploded", run)
+    assert 12 in steps_saved(tmp_path)
+    assert torch.load(run.dir / "best_model.pth", weights_only=True)["step"] == 12
+
+
+def test_branch_off_an_exploded_checkpoint_names_a_sound_one(launcher, tmp_path):
+    run_in(tmp_path, launcher, code=0)
+    exploded = run_in(tmp_path, launcher, *TOO_HIGH, "train.n_steps=30", code=0)
+    branch = launcher.run(f"checkpoint={exploded.dir}", "train.n_steps=33", code=0)
+    assert re.findall(r"checkpoint=(\S+)", branch.errors[0]) == [f"{exploded.dir}/checkpoint/step-000000012"]
+
+
+def test_way_back_works_for_a_run_that_took_its_sizes_from_init_from(launcher, tmp_path):
+    config = tmp_path / "fine-tune.toml"
+    settings = tomli.loads(launcher.config.read_text())
+    del settings["model"]
+    config.write_text(tomli_w.dumps({**settings, "init_from": str(launcher.compare_with().dir)}))
+
+    run_in(tmp_path, launcher, config=config, code=0)
+    exploded = run_in(tmp_path, launcher, *TOO_HIGH, "train.n_steps=30", config=config, code=0)
+    [way_back] = re.findall(r"start a new run with (.*) and a lower", exploded.errors[0])
+    branch = launcher.run(*way_back.split(), "train.n_steps=20", config=config, code=0)
+    assert branch.metrics[0]["step"] == 12
+
+
 def test_harder_dataset_is_no_explosion(launcher, distinct, tmp_path):
     run_in(tmp_path, launcher, "train.n_steps=60", "log.eval_interval=60", code=0)
     run = run_in(tmp_path, launcher, distinct, *STILL, "train.n_steps=70", "log.eval_interval=60", code=0)
-    assert run.metrics[1]["loss"] > run.metrics[0]["train_loss"] + 2
+    assert run.metrics[-1]["loss"] > run.metrics[0]["train_loss"] + 2
     assert not lines_with("exploded", run)
 
 
@@ -260,6 +319,7 @@ def test_custom_evaluation_metrics_reach_all_logs_and_the_plot(launcher, tmp_pat
     [example] = re.findall("```python\n(.*?)```", (ROOT / "docs/experiments.md").read_text(), re.DOTALL)
     call = "        log.evaluation(done, losses, consensus_distance=consensus_distance)\n"
     calls = textwrap.indent(example, " " * 8) + "        log.add(early=torch.tensor(done + run.world.rank))\n"
+    calls += "        log.add(on_one_rank=torch.nan if run.world.rank else 2.0)\n"
     calls += call.replace(")", ", given=torch.tensor(0.25))") + "        log.add(late=0.1)\n"
     source = (ROOT / "train.py").read_text()
     assert call in source
@@ -269,7 +329,9 @@ def test_custom_evaluation_metrics_reach_all_logs_and_the_plot(launcher, tmp_pat
     run = launcher.run("log.wandb_log=true", n=2, train_py=tmp_path / "train.py", env=env, code=0)
     assert [(m["early"], m["given"], m["late"]) for m in run.metrics] == [(s + 0.5, 0.25, 0.1) for s in (5, 10, 12)]
     assert 0.2 < run.metrics[-1]["val_acc"] < 0.6  # The most frequent token is 38% of the data.
-    assert re.search(r"Evaluation after step 12: val_acc 0.\d+, early 12.5, given 0.25, late 0.1'", str(run.log))
+    assert re.search(
+        r"Evaluation after step 12: val_acc 0.\d+, early 12.5, on_one_rank 2, given 0.25, late 0.1'", str(run.log)
+    )
     assert not any("early" in line for line in lines_with("Trained to step", run))
 
     [record] = run.dir.glob("wandb/latest-run/*.wandb")

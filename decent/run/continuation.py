@@ -44,7 +44,7 @@ def resolve_continuation(run: Run) -> Run:
         resolved = _resolve_length(cfg.with_train_keys(**kept), past)
 
     remarks = [
-        f'train.{key} = "{getattr(cfg.train, key)}" applies to new runs: this one keeps "{value}"'
+        f'train.{key} = "{getattr(cfg.train, key)}" applies to runs that start at step 0: this one keeps "{value}"'
         for key, value in kept.items()
     ]
     return replace(run, cfg=resolved, remarks=(*run.remarks, *remarks))

@@ -162,9 +162,9 @@ def host_micro_batch_limit(cfg: Config) -> int:
 
     # Backward keeps about 16 vectors of each block, and the loss needs three copies of the logits.
     values_per_token = 16 * model.n_layers * model.n_embd + 3 * model.vocab_size
-    if (
-        model.dropout > 0
-    ):  # The fused attention has no dropout there, so three copies of the attention weights stay too.
+
+    # The fused attention has no dropout on these devices, so three copies of the attention weights stay too.
+    if model.dropout > 0:
         values_per_token += 3 * model.n_layers * model.n_heads * cfg.train.context_length
 
     sequence_bytes = 4 * values_per_token * cfg.train.context_length

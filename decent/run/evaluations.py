@@ -1,7 +1,7 @@
 """The record of a run's evaluations, and whether their losses can be compared with each other."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from pathlib import Path
 from statistics import mean
 from typing import Any
@@ -11,7 +11,7 @@ from loguru import logger
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.best_model import BestModel
-from decent.run.interfaces import Dataset, LanguageModel
+from decent.run.interfaces import Dataset, LanguageModel, Split
 from decent.run.metrics import Metrics, append_metrics, format_metrics, resume_metrics
 from decent.run.records import DataPosition
 from decent.run.wandb_run import Dashboard
@@ -42,8 +42,7 @@ class Evaluations:
         """Bring the files to their state at a step, and warn if the losses change their meaning there. A collective."""
         _warn_of_other_setup(first_step, setup, saved_setup)
         if self._world.is_writer:
-            validation_setup = {key: value for key, value in setup.items() if key != "train_sequences"}
-            self._best_model.find(first_step, validation_setup, saved_setup)
+            self._best_model.find(first_step, _part_for("val", setup), saved_setup)
         self.last = resume_metrics(self._world, self._path, first_step)
 
     def begin(self, metrics: Metrics, means: Metrics, position: DataPosition) -> None:
@@ -67,7 +66,7 @@ class Evaluations:
         """Add the user's metrics, each as its mean over the ranks that have it, and write the record. A collective."""
         per_rank = self._world.all_gather(local_metrics)
         names = dict.fromkeys(name for metrics in per_rank for name in metrics)
-        custom = {name: mean(metrics[name] for metrics in per_rank if name in metrics) for name in names}
+        custom = {name: _finite_mean(metrics.get(name, math.nan) for metrics in per_rank) for name in names}
 
         # W&B gets the means of the training steps from the progress lines.
         for_dashboard = {key: value for key, value in self.last.items() if key not in self._means}
@@ -114,16 +113,40 @@ def describe_setup(corpus: Mapping[str, str], dataset: Dataset | None, n_sequenc
     }
 
 
+def list_changes(split: Split, setup: Setup, saved_setup: Setup) -> list[str]:
+    """Return the keys that concern a split and have changed. Older checkpoints lack some, which count as unchanged."""
+    return [key for key, value in _part_for(split, setup).items() if saved_setup.get(key, value) != value]
+
+
+def has_other_data(split: Split, setup: Setup, saved_setup: Setup) -> bool:
+    return any(not key.endswith("_sequences") for key in list_changes(split, setup, saved_setup))
+
+
+def _part_for(split: Split, setup: Setup) -> Setup:
+    """Return a setup without the keys that are about the other split."""
+    other_split = "val" if split == "train" else "train"
+    return {key: value for key, value in setup.items() if not key.startswith(other_split)}
+
+
 def _warn_of_other_setup(step: int, setup: Setup, saved_setup: Setup) -> None:
-    changed = [key for key, value in setup.items() if saved_setup.get(key, value) != value]
-    dataset_has_changed = any(not key.endswith("_sequences") for key in changed)
-    if dataset_has_changed:
+    if has_other_data("val", setup, saved_setup) and has_other_data("train", setup, saved_setup):
         logger.warning(f"Earlier losses are not comparable with those from step {step} on: the dataset has changed")
         return
 
-    for key in changed:
-        logger.warning(
-            f"Earlier values of {key.replace('sequences', 'loss')} are not comparable with those from step {step} on: "
-            f"they were measured with {saved_setup[key]:,} sequences, and now it is {setup[key]:,} "
-            "(see log.eval_steps x train.global_batch_size, and log.eval_full)"
-        )
+    for split in ("val", "train"):
+        key = f"{split}_sequences"
+        if has_other_data(split, setup, saved_setup):
+            reason = "the dataset has changed"
+        elif list_changes(split, setup, saved_setup):
+            reason = (
+                f"they were measured with {saved_setup[key]:,} sequences, and now it is {setup[key]:,} "
+                "(see log.eval_steps x train.global_batch_size, and log.eval_full)"
+            )
+        else:
+            continue
+        logger.warning(f"Earlier values of {split}_loss are not comparable with those from step {step} on: {reason}")
+
+
+def _finite_mean(values: Iterable[float]) -> float:
+    finite_values = list(filter(math.isfinite, values))
+    return mean(finite_values) if finite_values else math.nan

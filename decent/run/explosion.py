@@ -8,6 +8,7 @@ single hard batch, and comparing with the lowest level also catches a slow diver
 """
 
 import math
+import shlex
 from concurrent.futures import Future
 from dataclasses import dataclass, field
 from itertools import pairwise
@@ -17,6 +18,7 @@ from statistics import median, median_low
 from loguru import logger
 
 from decent.run import Config
+from decent.run.checkpoint_files import list_checkpoints, read_index
 from decent.run.files import WRITER
 from decent.run.retention import find_sound_checkpoint
 
@@ -116,15 +118,26 @@ class ExplosionAlarm:
 
     def _log_way_back(self, last_sound_step: int) -> None:
         # A step's loss precedes its update, so only the next step's loss shows that a checkpoint is sound.
-        checkpoint = find_sound_checkpoint(self._run_dir / "checkpoint", last_sound_step - 1) or self._cfg.checkpoint
+        checkpoint = self._find_way_back(last_sound_step - 1)
 
         if checkpoint:
+            overrides = f"checkpoint={shlex.quote(str(checkpoint))}"
+            if self._cfg.init_from:
+                overrides += " init_from=None"
             logger.warning(
                 f"Checkpoints from before the explosion are kept. Unless the loss recovers, start a new run with "
-                f"checkpoint={checkpoint} and a lower train.lr_schedule.lr or another train.seed (docs/experiments.md)"
+                f"{overrides} and a lower train.lr_schedule.lr or another train.seed (docs/experiments.md)"
             )
         else:
             logger.warning(
                 "No checkpoint is from before the explosion: unless the loss recovers, start again with a lower "
                 "train.lr_schedule.lr or more warmup steps. init_from can start from this run's best_model.pth"
             )
+
+    def _find_way_back(self, last_step: int) -> Path | None:
+        """Return the newest sound checkpoint up to a step: of this run, or else of the one that it has branched off."""
+        own = find_sound_checkpoint(self._run_dir / "checkpoint", last_step)
+        sources = list_checkpoints(Path(self._cfg.checkpoint)) if self._cfg.checkpoint else []
+        if own or not sources:
+            return own
+        return find_sound_checkpoint(sources[-1].parent, min(last_step, read_index(sources[-1]).step))

@@ -106,6 +106,15 @@ def test_losses_on_different_sequences_get_a_note(tmp_path, capsys):
 
 
 @pytest.mark.parametrize(
+    ("setting", "note"),
+    [("train.context_length=32", "different context lengths"), ("data_dir=other", "have the same validation data")],
+)
+def test_losses_on_other_data_get_a_note(tmp_path, capsys, setting, note):
+    assert plot.main([str(write_run(tmp_path / "a")), str(write_run(tmp_path / "b", setting))]) == 0
+    assert note in capsys.readouterr().err
+
+
+@pytest.mark.parametrize(
     ("x", "label", "first"),
     [("step", "Step", 10), ("tokens", "Tokens (millions)", 0.04096), ("time", "Training time (min)", 1)],
 )
