@@ -51,6 +51,9 @@ class Replica(nn.Module):
         settings: Mapping[str, object] | None = None,
     ) -> None:
         require_wrappable(module, timeout_s)
+        if isinstance(module, Replica):
+            raise TypeError(f"the module is already wrapped in {type(module).__name__}: pass its .module instead")
+
         super().__init__()
         self.module = module
         self.weights = weights

@@ -20,8 +20,8 @@ def require_wrappable(module: nn.Module, timeout_s: float | None) -> None:
     """Raise a TypeError or a ValueError if a Replica cannot be made of these arguments. It needs no other rank."""
     if not isinstance(module, nn.Module):
         raise TypeError(f"the module to wrap must be a torch.nn.Module, not a {type(module).__name__}")
-    if isinstance(module, nn.parallel.DistributedDataParallel) or hasattr(module, "resume_exchange"):
-        raise TypeError(f"the module is already wrapped in {type(module).__name__}: pass its .module instead")
+    if isinstance(module, nn.parallel.DistributedDataParallel):
+        raise TypeError("the module is already wrapped in DistributedDataParallel: pass its .module instead")
     if timeout_s is not None and not (isinstance(timeout_s, int | float) and 0 < timeout_s < math.inf):
         raise ValueError(f"timeout_s = {timeout_s!r} must be a positive number of seconds, or None")
 

@@ -72,7 +72,7 @@ def test_only_the_newcomer_leaves_however_often_it_fails(elastic_run, launcher, 
 
     assert "unknown key train.share" in elastic_run.refuses("train.share=auto")
     assert "train.seed is 1 on rank 0" in elastic_run.refuses("train.seed=1")
-    assert "a sample of the dataset is" in elastic_run.refuses(f"data_dir={other_corpus}")
+    assert "train.bin's sample is checksum" in elastic_run.refuses(f"data_dir={other_corpus}")
     assert "torch is 9.0.0 on rank 0" in elastic_run.refuses(on_newcomer="torch.__version__ = '9.0.0'")
     assert "another version" in elastic_run.refuses(on_newcomer="decent.ranks.greeting.PROTOCOL = 0")
 

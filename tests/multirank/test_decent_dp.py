@@ -200,7 +200,12 @@ def simulate_dense(world, case, device="cpu"):
     return {**observed, case.n_steps: stack_parameters(modules)}
 
 
-@pytest.mark.parametrize(("world", "case"), [(world, case) for world in WORLDS for case in cases_of(world)], ids=str)
+def marked(world, case):
+    is_slow = world in ((6, 3), (8, 2), (8, 4))
+    return pytest.param(world, case, marks=[pytest.mark.slow] * is_slow)
+
+
+@pytest.mark.parametrize(("world", "case"), [marked(w, case) for w in WORLDS for case in cases_of(w)], ids=str)
 def test_workers_match_the_dense_simulation(launcher, world, case):
     """Workers of an island are bitwise identical. Inside `averaged`, all workers hold exactly the same mean."""
     ranks = [observed[case] for observed in launch(launcher, world)]

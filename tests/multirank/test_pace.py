@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from loguru import logger
 from torch import nn
 
-from decent import DecentDP, World, background, build_topology, exchange, pace, pipeline
+from decent import DecentDP, World, background, build_topology, channel, pace, pipeline
 from decent.codes import INT1
 from decent.exchange import Exchange, Timing
 from decent.pace import WINDOW, Link, Sent, estimate, follow_link, smallest_every
@@ -125,7 +125,7 @@ def test_time_of_an_all_reduce_counts_as_transfer_and_not_as_latency():
         clock.ticks += 1
         pipeline.wait_for_all(works)
 
-    with patch.object(exchange, "wait_for_all", wait_for_all), patch.object(background, "time") as fake_time:
+    with patch.object(channel, "wait_for_all", wait_for_all), patch.object(background, "time") as fake_time:
         fake_time.perf_counter = lambda: clock.ticks
         model.gossip_every = 1
         model.exchange()
