@@ -50,15 +50,15 @@ def require_lockstep(activity: str, tensors: Sequence[Tensor] = ()) -> bool:
         activity: completes "rank 0 is ...", and includes the step.
     """
     is_same_activity, tensors_are_equal = compare_across_ranks([zlib.crc32(activity.encode()), checksum(tensors)])
-    if is_same_activity:
-        return tensors_are_equal
+    activities = [] if is_same_activity else World.from_env().all_gather(activity)
 
-    activities = World.from_env().all_gather(activity)
-    rank = next(rank for rank, other in enumerate(activities) if other != activities[0])
-    raise RuntimeError(
-        f"rank 0 is {activities[0]}, but rank {rank} is {activities[rank]}: "
-        "all ranks must take the same number of steps, and make these calls together"
-    )
+    for rank, other in enumerate(activities):
+        if other != activities[0]:
+            raise RuntimeError(
+                f"rank 0 is {activities[0]}, but rank {rank} is {other}: "
+                "all ranks must take the same number of steps, and make these calls together"
+            )
+    return tensors_are_equal
 
 
 class StepGuard:

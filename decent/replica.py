@@ -75,7 +75,7 @@ class Replica(nn.Module):
 
         # State for detecting a loop that is wrong.
         self._guard = StepGuard(self._exchanged_parameters(), self._flat)
-        self._writes_at_exchange = 0
+        self._writes_at_exchange = self._count_writes()
         self.register_forward_pre_hook(_before_forward)
 
     def forward(self, *args: Any, **kwargs: Any) -> Any:

@@ -32,6 +32,15 @@ def test_loading_weights_after_wrapping_equals_loading_them_before():
         assert equal(values_of(before), values_of(after)), name
 
 
+@in_workers(2)
+def test_diloco_reaches_consensus_after_one_rank_has_loaded_other_weights():
+    model = DiLoCo(net(), every=2)
+    if dist.get_rank() == 0:
+        model.module.load_state_dict(net(seed=1).state_dict())
+    train(model, sgd(model), range(2))
+    assert are_equal(model.parameters())
+
+
 def evaluate_other_weights(model, copy_):
     """Evaluate as with a moving average: swap other weights in, and then the model's own back."""
     own_values = values_of(model)
