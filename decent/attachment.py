@@ -39,13 +39,16 @@ class Attachment:
         plain_step = optimizer.step
         handles_scaling = getattr(optimizer, "_step_supports_amp_scaling", False)
 
+        # torch's optimizers begin by calling their closure. Others may move the parameters first, as SAM does.
+        begins_with_closure = type(optimizer).step.__module__.startswith("torch.optim")
+
         # Learning-rate schedulers wrap step() too. They expect a bound method, and look for a mark that wraps() copies.
         @wraps(getattr(plain_step, "__func__", plain_step))
         def step(_: Optimizer, *args: Any, **kwargs: Any) -> Any:
             # A closure holds the forward and backward pass, which must overlap with the exchange, and so precede mix().
-            if args and callable(args[0]):
+            if begins_with_closure and args and callable(args[0]):
                 args = (_evaluate_now(args[0]), *args[1:])
-            elif kwargs.get("closure") is not None:
+            elif begins_with_closure and kwargs.get("closure") is not None:
                 kwargs["closure"] = _evaluate_now(kwargs["closure"])
 
             self._before_step(optimizer)

@@ -285,6 +285,9 @@ class DecentDP(Replica):
         if self._tuner is not None:
             self._tuner.exchange_started(self.step, self.gossip_every, self._moments)
 
+    def _has_exchange_in_flight(self) -> bool:
+        return len(self._exchange.peers) > 1
+
     def _join_island(self) -> AllReduceDP:
         """Return DDP over this rank's island. All ranks must create every island's group, in the same order."""
         island_groups = [

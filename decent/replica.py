@@ -16,10 +16,11 @@ from decent.backend import InFlight, Traffic
 from decent.background import mark
 from decent.checksum import checksum
 from decent.errors import PeerError
-from decent.misuse import WRONG_ORDER, StepGuard, require_lockstep
+from decent.misuse import SAMPLE_NUMEL, WRONG_ORDER, StepGuard, require_lockstep
 from decent.ranks.groups import CPU, transport_device
 from decent.ranks.liveness import blame
 from decent.ranks.waiting import run_interruptibly, wait_for_work
+from decent.ranks.world import World
 from decent.topology import BLOCK
 from decent.training_state import TrainingState, collect_state, require_resumable
 from decent.wrapping import require_wrappable, select_differing, start_from_rank_0
@@ -68,7 +69,7 @@ class Replica(nn.Module):
             start_from_rank_0(module, common_settings, self._device, timeout_s)
 
         self._lay_out(frozen_names={name for name, p in module.named_parameters() if not p.requires_grad})
-        self._initial_checksums = {name: checksum([p]) for name, p in self._frozen.items()}
+        self._initial_samples = {name: _checksum_of_sample(p) for name, p in self._frozen.items()}
         self.last_change = mark(self._device)
         self._local_tensors: list[Tensor] | None = None  # this rank's own values, while the module holds the mean
         self._attachment: Attachment | None = None
@@ -151,7 +152,8 @@ class Replica(nn.Module):
         finally:
             self._local_tensors = None
             _swap_(tensors, copies)
-            self._writes_at_exchange += self._count_writes() - n_writes  # The block's writes are gone.
+            if flat:
+                self._writes_at_exchange += self._count_writes() - n_writes  # The block's writes are gone.
             self.last_change = mark(self._device)
 
     def consensus_distance(self) -> float:
@@ -196,8 +198,8 @@ class Replica(nn.Module):
         if self._guard.last_call == "mix":
             raise RuntimeError("training_state() was called between mix() and exchange(): call it after exchange()")
 
-        frozen = {} if include_frozen else self._frozen
-        omitted = [p for name, p in frozen.items() if checksum([p]) == self._initial_checksums.get(name)]
+        included = self._frozen.keys() if include_frozen else self._list_changed_frozen()
+        omitted = [p for name, p in self._frozen.items() if name not in included]
         return collect_state(self.module, type(self).__name__, self.in_flight(), omitted)
 
     def load_training_state(self, state: TrainingState) -> None:
@@ -218,10 +220,18 @@ class Replica(nn.Module):
         state: InFlight = {"step": self.step}
         if self._frozen:
             state["frozen"] = list(self._frozen)
+        if self._has_other_memory_formats():
+            state["in_memory_order"] = True
         return state
 
     def resume_exchange(self, in_flight: InFlight) -> None:
         """Restore the step, and the layout of the flat buffers to which a subclass's saved state refers."""
+        has_flat_state = "past" in in_flight or "outer" in in_flight
+        if has_flat_state and self._has_other_memory_formats() and "in_memory_order" not in in_flight:
+            raise ValueError(
+                "the saved state is of contiguous parameters, but this module has another memory format: "
+                "call module.to(memory_format=torch.contiguous_format) before wrapping it"
+            )
         self._resume_at(in_flight["step"])
 
         # A mean of several ranks' states refers to no layout. Earlier versions exchanged frozen parameters too, and a
@@ -263,8 +273,9 @@ class Replica(nn.Module):
         These are the buffers, such as the statistics of batch norm, and frozen parameters that the loop has changed.
         """
         buffers = {name: buffer for name, buffer in self.module.named_buffers() if buffer.is_floating_point()}
-        frozen = {name: p.data for name, p in self._frozen.items() if p.is_floating_point()}
         with blame(self.step, self._all_ranks):
+            changed = set().union(*World.from_env().all_gather(self._list_changed_frozen())) if self._frozen else set()
+            frozen = {name: p.data for name, p in self._frozen.items() if name in changed and p.is_floating_point()}
             differing = select_differing(buffers | frozen)  # The sum of a constant mask may overflow.
 
         # A forward pass in the block may change any buffer, so all of them are restored afterward.
@@ -272,6 +283,10 @@ class Replica(nn.Module):
         means = {name: tensor.clone() for name, tensor in tensors.items()}
         self._mean_over_workers_([means[name] for name in differing], "in averaged()")
         return list(tensors.values()), list(means.values())
+
+    def _has_exchange_in_flight(self) -> bool:
+        """Return whether the parameters are being sent in the background, or have been since exchange()."""
+        return False
 
     def _all_ranks(self) -> Iterable[int]:
         return range(dist.get_world_size())
@@ -340,6 +355,10 @@ class Replica(nn.Module):
         No exchange is in flight. The ranks may hold different parameters.
         """
 
+    def _list_changed_frozen(self) -> list[str]:
+        """Return the frozen parameters that have changed since wrapping. A base model is large, so a sample decides."""
+        return [name for name, p in self._frozen.items() if _checksum_of_sample(p) != self._initial_samples.get(name)]
+
     def _note_unfrozen(self) -> None:
         self._unfrozen_names.update(name for name, p in self._frozen.items() if p.requires_grad)
 
@@ -364,6 +383,9 @@ class Replica(nn.Module):
             error.add_note(f"If no rank was lost: all ranks must unfreeze {names} in the same step")
             raise
         self._change_layout(self._frozen.keys() - self._unfrozen_names)
+
+    def _has_other_memory_formats(self) -> bool:
+        return not all(p.is_contiguous() for p in self._exchanged_parameters())
 
     def _exchanged_parameters(self) -> list[nn.Parameter]:
         frozen = set(map(id, self._frozen.values()))
@@ -420,6 +442,11 @@ def flatten_parameters(module: nn.Module, *, multiple_of: int = 1, skip: Collect
     return buffers
 
 
+def _checksum_of_sample(p: Tensor) -> int:
+    stride = max(1, p.numel() // SAMPLE_NUMEL) | 1  # An odd stride reaches all columns of most matrices.
+    return checksum([p.detach().flatten()[::stride].clone(memory_format=torch.contiguous_format)])
+
+
 def _view_like(p: Tensor, values: Tensor) -> Tensor:
     """Return a view of a 1-D tensor with the shape and the memory format of p, such as channels_last."""
     if p.is_contiguous():
@@ -436,7 +463,7 @@ def _before_forward(replica: nn.Module, _inputs: object) -> None:
     if replica.training and torch.is_grad_enabled():
         replica._note_unfrozen()  # A loop may freeze them again before its update.
         replica._guard.require_exchanges()
-    elif replica._guard.last_call == "exchange":
+    elif replica._guard.last_call == "exchange" and replica._has_exchange_in_flight():
         replica._guard.look()  # An evaluation may have swapped in other weights, which the exchange is now sending.
 
 

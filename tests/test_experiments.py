@@ -291,6 +291,13 @@ def test_branch_off_an_exploded_checkpoint_names_a_sound_one(launcher, tmp_path)
     assert re.findall(r"checkpoint=(\S+)", branch.errors[0]) == [f"{exploded.dir}/checkpoint/step-000000012"]
 
 
+@pytest.mark.parametrize("backend", ["decentdp", "pytorchddp"])
+def test_way_back_leads_to_a_renamed_checkpoint_of_any_backend(launcher, tmp_path, backend):
+    source = shutil.copytree(launcher.compare_with().dir / "checkpoint/step-000000012", tmp_path / "good")
+    run = launcher.run(f"checkpoint={source}", f"train.backend={backend}", *TOO_HIGH, "train.n_steps=30", code=0)
+    assert lines_with(f"start a new run with checkpoint={source} ", run)
+
+
 def test_way_back_works_for_a_run_that_took_its_sizes_from_init_from(launcher, tmp_path):
     config = tmp_path / "fine-tune.toml"
     settings = tomli.loads(launcher.config.read_text())

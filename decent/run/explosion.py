@@ -140,4 +140,10 @@ class ExplosionAlarm:
         sources = list_checkpoints(Path(self._cfg.checkpoint)) if self._cfg.checkpoint else []
         if own or not sources:
             return own
-        return find_sound_checkpoint(sources[-1].parent, min(last_step, read_index(sources[-1]).step))
+
+        # With another backend, the steps have started again at 0.
+        source = read_index(sources[-1])
+        is_before_last_step = source.step <= last_step or source.about["backend"] != self._cfg.train.backend
+        if is_before_last_step and not source.about.get("loss_is_elevated"):
+            return source.path
+        return find_sound_checkpoint(source.path.parent, min(last_step, source.step))

@@ -33,10 +33,10 @@ def test_loading_weights_after_wrapping_equals_loading_them_before():
 
 
 @in_workers(2)
-def test_diloco_reaches_consensus_after_one_rank_has_loaded_other_weights():
+def test_diloco_reaches_consensus_after_one_rank_has_changed_its_initial_weights():
     model = DiLoCo(net(), every=2)
     if dist.get_rank() == 0:
-        model.module.load_state_dict(net(seed=1).state_dict())
+        model.module[1].weight.data.normal_()  # This leaves no trace in the tensor's version counter.
     train(model, sgd(model), range(2))
     assert are_equal(model.parameters())
 
@@ -70,6 +70,24 @@ def test_swapping_weights_is_harmless_inside_averaged_and_an_error_outside():
         evaluate_other_weights(model, copy_)
         with pytest.raises(RuntimeError, match="changed after exchange"):
             model.mix()
+
+
+@in_workers(2)
+def test_diloco_allows_swapping_weights_since_it_sends_nothing_meanwhile():
+    model = WRAPPERS["DiLoCo"](net())
+    train(model, sgd(model), [0])
+    evaluate_other_weights(model, SWAPS[1])
+    train(model, sgd(model), [1])
+
+
+@in_workers(1)
+def test_single_rank_does_not_silently_keep_weights_that_were_loaded_inside_averaged():
+    model = DecentDP(net())
+    train(model, sgd(model), [0])
+    with model.averaged():
+        model.module.load_state_dict(net(seed=1).state_dict())
+    with pytest.raises(RuntimeError, match="changed after exchange"):
+        model.mix()
 
 
 @in_workers(2)
@@ -130,6 +148,15 @@ def test_parameters_keep_their_memory_format():
     optimizer.step()
     model.mix()
     assert are_equal(state["momentum_buffer"] for state in optimizer.state.values())
+
+
+@in_workers(1)
+def test_state_from_before_memory_formats_were_kept_is_not_loaded_scrambled():
+    model = DiLoCo(convolutions())
+    model.resume_exchange(model.in_flight())
+    old_state = {key: value for key, value in model.in_flight().items() if key in ("step", "outer")}
+    with pytest.raises(ValueError, match=r"torch\.contiguous_format"):
+        model.resume_exchange(old_state)
 
 
 class TwoDtypes(nn.Module):
@@ -214,6 +241,21 @@ def test_closure_runs_before_the_mix():
             assert loss > 0
         model.wait()
         assert equal(values_of(model), values_of(reference))
+
+
+@in_workers(1)
+def test_optimizer_of_another_library_decides_when_to_call_its_closure():
+    """Sharpness-aware minimization moves the weights first, and needs the gradient there."""
+
+    class MovesFirst(torch.optim.SGD):
+        def step(self, closure):
+            self.param_groups[0]["params"][0].data.fill_(7)
+            return closure()
+
+    model = DecentDP(nn.Linear(1, 1))
+    optimizer = MovesFirst(model.parameters())
+    model.attach(optimizer)
+    assert optimizer.step(model.module.weight.item) == 7
 
 
 @in_workers(2)
