@@ -8,12 +8,13 @@ docs/internet.md. The other machines get the run's settings from the first. Each
 log_dir, data_dir, in_memory, train.device, train.compile and train.micro_batch_size.
 
 A machine is checked before it joins, and joins again after an outage. Ctrl-C saves and leaves; on the first machine it
-pauses the run until the same command resumes it. Exit code: 0 when the run has finished, 1 if this machine's workers
-keep failing, 2 for invalid input, 128 + N after signal N.
+pauses the run until the same command, with its log.run_name, resumes it. Exit code: 0 when the run has finished, 1 if
+this machine's workers keep failing, 2 for invalid input, 128 + N after signal N.
 """
 
 import argparse
 import errno
+import fcntl
 import ipaddress
 import os
 import socket
@@ -35,7 +36,7 @@ import tomli_w
 import torch
 from loguru import logger
 
-from config import Config
+from config import Config, load_config
 from data.folders import IS_INSTALLED
 from decent.errors import PeerError
 from decent.ranks import agent, reception
@@ -60,6 +61,10 @@ class RunFinished(Exception):
     """The run has finished before this machine could join it."""
 
 
+class IsFirstMachine(Exception):
+    """The run's address is this machine's own. It may have become so only now, with the VPN."""
+
+
 @with_exit_code
 def main(argv: list[str] | None = None) -> int:
     args = parse_arguments(argv)
@@ -67,10 +72,10 @@ def main(argv: list[str] | None = None) -> int:
     agent.configure_process()
 
     try:
-        if args.config is not None and is_own_address(args.address):
-            lead(args)
-        else:
+        with suppress(IsFirstMachine):
             follow(args)
+            return 0
+        lead(args)
     except RunFinished:
         logger.info("The run has finished")
     except agent.GaveUp as failure:
@@ -106,6 +111,9 @@ def lead(args: argparse.Namespace) -> None:
         except OSError as error:
             raise ValueError(explain_closed_port(args, error)) from None
         announce_address(args)
+        if not load_config(args.config, args.overrides).log.run_name:
+            name = join_settings.to_config(settings).log.run_name
+            logger.warning(f"To resume this run later, add log.run_name={name}: without it, a new run would start")
 
         machine = agent.Machine(args.address, args.address, is_first=True, n_workers=n_workers, notes=notes)
         while not has_finished:
@@ -115,7 +123,8 @@ def lead(args: argparse.Namespace) -> None:
 
 
 def follow(args: argparse.Namespace) -> None:
-    """Join the first machine's run, again after every outage, until it has finished."""
+    """Join the first machine's run, again after every outage, until it has finished. Raises IsFirstMachine."""
+    require_other_machine(args)
     local = join_settings.local_settings(args.config, args.overrides)
     admitted_to = None
     if args.config is not None:
@@ -125,12 +134,14 @@ def follow(args: argparse.Namespace) -> None:
         status, address = wait_for_run(args)
         run = read_run(status)
         command = " ".join([format_command(args), *join_settings.format_overrides(local)])
-        join_settings.require_settings_of_run(status.settings, args.config, args.overrides, command)
+        workers_option = f" --workers {args.workers}" if args.workers else ""
+        join_settings.require_settings_of_run(status.settings, args.config, args.overrides, command + workers_option)
 
         settings = join_settings.settings_of_newcomer(status.settings, local)
         cfg = join_settings.to_config(settings)
         n_workers = count_workers(args, cfg)
         admission.require_room(cfg, run, n_workers=n_workers, command=command)
+        admission.require_disk_space(cfg, run)
         require_no_other_run(Path(cfg.log_dir) / run.name, run.run_id)
 
         # A rehearsal takes a while, so ask again afterward. It need not be repeated after a mere outage.
@@ -170,6 +181,7 @@ def wait_for_run(args: argparse.Namespace) -> reception.Visit:
     """Ask the first machine until its run is training, and say what is in the way meanwhile. Raises RunFinished."""
     last_obstacle = ""
     while True:
+        require_other_machine(args)
         try:
             visit = visit_run(args)
             if visit.status.state == "training":
@@ -184,6 +196,11 @@ def wait_for_run(args: argparse.Namespace) -> reception.Visit:
             logger.info(f"Waiting, until Ctrl-C: {obstacle}")
         last_obstacle = obstacle
         time.sleep(RETRY_S)
+
+
+def require_other_machine(args: argparse.Namespace) -> None:
+    if args.config is not None and is_own_address(args.address):
+        raise IsFirstMachine
 
 
 def visit_run(args: argparse.Namespace) -> reception.Visit:
@@ -320,7 +337,14 @@ def find_commit() -> str:
 @contextmanager
 def new_notes() -> Generator[Notes]:
     with tempfile.TemporaryDirectory(prefix="decent-join-") as directory:
-        yield Notes(Path(directory))
+        # systemd removes old files from /tmp, but leaves a locked directory alone.
+        descriptor = os.open(directory, os.O_RDONLY)
+        try:
+            with suppress(OSError):  # Not every file system has locks.
+                fcntl.flock(descriptor, fcntl.LOCK_SH)
+            yield Notes(Path(directory))
+        finally:
+            os.close(descriptor)
 
 
 if __name__ == "__main__":

@@ -92,6 +92,36 @@ def test_newcomer_with_another_name_and_build_continues_the_run(elastic_run):
         assert list(node.glob("log/ours/checkpoint/step-000000012"))
 
 
+def test_newcomer_joins_a_branch_without_having_its_checkpoint(launcher, tmp_path):
+    options = ("log.run_name=ours", "train.n_steps=20")
+    only_on_first = f"argv += ['checkpoint={launcher.compare_with().dir}'] * (env['RANK'] == '0')"
+    log_dirs = [tmp_path / "first", tmp_path / "newcomer"]
+    run = launcher.run(*options, n=2, nodes=2, log_dirs=log_dirs, first=only_on_first, code=0)
+    assert "step-000000012: step 12" in run.errors[0]
+
+
+def test_newcomer_does_not_bring_back_steps_that_the_run_has_abandoned(elastic_run):
+    elastic_run.join(code=0)
+    for path in elastic_run.first.glob("log/ours/checkpoint/step-00000001*"):
+        shutil.rmtree(path)
+    shutil.rmtree(elastic_run.newcomer / "attempt_0")
+    (elastic_run.newcomer / "has_trained").unlink()
+    elastic_run._start([elastic_run.first], "train.n_steps=7", code=0)
+
+    run = elastic_run.join(code=0)
+    assert "step-000000007: step 7" in run.errors[0]
+    assert (elastic_run.newcomer / "log/ours/checkpoint/abandoned-step-000000012/index.json").exists()
+
+
+FULL_DISK = "decent.run.checkpoint_files.write_worker = lambda *_: open('/', 'w')"
+
+
+def test_full_disk_of_a_newcomer_costs_the_others_no_progress(elastic_run):
+    elastic_run.join(on_newcomer=FULL_DISK, code=1)
+    names = sorted(path.name for path in elastic_run.first.glob("log/ours/checkpoint/step-*"))
+    assert names == ["step-000000005", "step-000000012-left"]
+
+
 def test_weights_that_a_checkpoint_replaces_are_not_broadcast(elastic_run):
     """Another CPU or build of torch draws slightly different initial weights."""
     lines = [

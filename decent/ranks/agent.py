@@ -54,7 +54,7 @@ EXIT_BARRIER_S = 30
 # machines fail together, as with a NaN loss, it gets to try without the others.
 MAX_FAILURES = 3
 MAX_FAILURES_ON_FIRST = 5
-FAILURE_WINDOW_S = 3600
+FAILURE_WINDOW_HOURS = 3  # After a restart, it may take half an hour of training to reach the same error again.
 
 
 class GaveUp(Exception):
@@ -272,8 +272,10 @@ class _Agent(LocalElasticAgent):
             return
 
         now_s = time.monotonic()
-        self._failure_times_s = [time_s for time_s in self._failure_times_s if time_s > now_s - FAILURE_WINDOW_S]
+        window_start_s = now_s - 3600 * FAILURE_WINDOW_HOURS
+        self._failure_times_s = [time_s for time_s in self._failure_times_s if time_s > window_start_s]
         self._failure_times_s.append(now_s)
         if len(self._failure_times_s) >= (MAX_FAILURES_ON_FIRST if self._machine.is_first else MAX_FAILURES):
-            logger.error(f"The workers have failed {len(self._failure_times_s)} times within an hour: giving up")
+            n_failures = len(self._failure_times_s)
+            logger.error(f"The workers have failed {n_failures} times within {FAILURE_WINDOW_HOURS} hours: giving up")
             raise GaveUp(1)

@@ -5,7 +5,9 @@ and is ended when it reaches the training loop. That finds whatever a real start
 too little memory, a log_dir that cannot be written. Its description of itself is then compared with the run's.
 """
 
+import os
 import shlex
+import shutil
 import subprocess
 import sys
 import tempfile
@@ -45,6 +47,26 @@ def require_room(cfg: Config, run: RunFacts, *, n_workers: int, command: str) ->
 
     advice = f"run `{command} --workers {n_fitting}`" if n_fitting > 0 else f"restart the first machine with {change}"
     raise ValueError(f"{problem}: {advice}")
+
+
+def require_disk_space(cfg: Config, run: RunFacts) -> None:
+    """Raise a ValueError if log_dir cannot possibly hold the checkpoints of a run that it does not hold yet."""
+    log_dir = Path(cfg.log_dir).absolute()
+    if (log_dir / run.name / "checkpoint").exists():
+        return
+
+    # A checkpoint has at least the parameters and their momentum, and is written before an older one is removed.
+    sizes = dict(run.sizes)
+    context_length = sizes.pop("context_length", cfg.train.context_length)
+    n_parameters = cfg.model.model_copy(update=sizes).n_parameters(context_length)
+    needed_bytes = 8 * n_parameters * (cfg.log.keep_checkpoints + 1)
+
+    free_bytes = shutil.disk_usage(next(path for path in (log_dir, *log_dir.parents) if os.path.exists(path))).free
+    if free_bytes < needed_bytes:
+        raise ValueError(
+            f'log_dir = "{cfg.log_dir}" has {free_bytes / 1e9:.1f} GB free, but the run\'s checkpoints need at least '
+            f"{needed_bytes / 1e9:.1f} GB: make room, or pass another log_dir"
+        )
 
 
 def rehearse(train_py: Path, settings_toml: str, log_dir: Path, *, meanwhile: Callable[[], object]) -> RunFacts:
@@ -108,7 +130,7 @@ def require_same_corpus(local: RunFacts, run: RunFacts, first_address: str) -> N
 
 
 def explain_copying(run: RunFacts, first_address: str, data_dir: str) -> str:
-    copy = shlex.join(["rsync", "-a", "--mkpath", f"{first_address}:{run.data_dir}/", f"{data_dir}/"])
+    copy = shlex.join(["rsync", "-aL", "--mkpath", f"{first_address}:{run.data_dir}/", f"{data_dir}/"])
     return f"copy it with `{copy}`, and pass {shlex.quote(f'data_dir={data_dir}')}"
 
 

@@ -20,7 +20,7 @@ from decent.run.directory import RunDir
 from decent.run.interfaces import Dataset, LanguageModel
 from decent.run.log import RunLog, log_to_file
 from decent.run.model_files import load_first_weights_
-from decent.run.restart import fill_with_placeholders_, find_start
+from decent.run.restart import fill_with_placeholders_, find_start, set_aside_abandoned
 from decent.run.waits import announce
 from decent.run.wandb_run import require_login, start_wandb
 
@@ -71,6 +71,7 @@ class Run:
             dataset.write_vocabulary(directory.path, resumes=resumes)
         if reports_to_wandb:
             start_wandb(cfg, directory.path, directory.run_id)
+        set_aside_abandoned(world, directory.path / "checkpoint")
 
         logger.info("; ".join([f"Run directory: {directory.path} ({date.today()})", *changes]))
         for remark in self.remarks:
@@ -110,6 +111,8 @@ class Run:
         SIGUSR1 gives 0, which the sbatch scripts need to requeue the job. A job that cannot save is not requeued.
         """
         if not saved:
+            if not stopped:  # A restart would train to the end again, and fail in the same way.
+                membership.record_giving_up(self.world, exit_code=1)
             return 1
         if not stopped or self.stop.number in (0, signal.SIGUSR1):
             return 0

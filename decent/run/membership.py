@@ -137,6 +137,11 @@ def record_training(world: World) -> None:
         Notes.of(world).write(Note.IS_TRAINING)
 
 
+def record_giving_up(world: World, exit_code: int) -> None:
+    """Tell `decent join` not to restart this node's workers."""
+    Notes.of(world).write(Note.GAVE_UP, exit_code)
+
+
 def is_caused_by_another_node(world: World, error: BaseException, *, has_trained: bool) -> bool:
     """Return whether an error at startup should be gone once another node has left.
 

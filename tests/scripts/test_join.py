@@ -6,6 +6,7 @@ import signal
 import socket
 from contextlib import contextmanager
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
@@ -148,6 +149,25 @@ def test_workers_that_do_not_fit_are_refused(train, n_workers, advice):
         admission.require_room(to_config({"train": train}), RUN, n_workers=n_workers, command="join")
 
 
+def test_disk_without_room_for_the_checkpoints_is_refused(tmp_path, monkeypatch):
+    cfg = to_config({"log_dir": str(tmp_path / "new")})
+    run = RUN.model_copy(update={"sizes": {"n_layers": 1}})
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**10))
+    admission.require_disk_space(cfg, run)
+
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**8))
+    with pytest.raises(ValueError, match=r"has 0\.1 GB free, but the run's checkpoints need at least 1\.1 GB"):
+        admission.require_disk_space(cfg, run)
+
+
+def test_first_machine_leads_once_its_vpn_is_up(main, config, monkeypatch):
+    monkeypatch.setattr(join, "is_own_address", Mock(side_effect=[False, False, True]))
+    monkeypatch.setattr(join, "RETRY_S", 0)
+    monkeypatch.setattr(join, "lead", Mock())
+    assert main(["127.0.0.1", config, f"--port={free_port()}"]) == 0
+    join.lead.assert_called_once()
+
+
 @pytest.mark.parametrize(
     ("program", "advice"), [({SOURCE_HASH: "b"}, "git checkout abc`"), ({"torch": "2.14.0"}, "install torch==2.13.0`")]
 )
@@ -212,7 +232,7 @@ def test_no_refusal_interrupts_the_run(launcher, tmp_path):
         first.wait_for_training(1)
 
         line = newcomer.refusal(commands.bare)
-        assert f"`rsync -a --mkpath 127.0.0.1:{launcher.corpus}/ ./data/sotu/`" in line
+        assert f"`rsync -aL --mkpath 127.0.0.1:{launcher.corpus}/ ./data/sotu/`" in line
         assert "cannot be written" in newcomer.refusal(f"{commands.follow} log_dir=/proc/log")
         assert "run `python -m decent join 127.0.0.1 --port" in newcomer.refusal(f"{commands.follow} log.run_name=x")
         assert "--workers 7`" in newcomer.refusal(f"{commands.follow} --workers 8")
@@ -274,7 +294,7 @@ def test_unequal_machines_form_islands_and_a_broken_one_gives_up(launcher, tmp_p
 
         (second.directory / "crash").touch()
         assert second.exit_code(600) == 1
-        assert "failed 3 times within an hour" in second.output
+        assert "failed 3 times within 3 hours" in second.output
         first.wait_for_training(2, after_start=1)
 
 
