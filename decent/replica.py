@@ -274,7 +274,9 @@ class Replica(nn.Module):
         """
         buffers = {name: buffer for name, buffer in self.module.named_buffers() if buffer.is_floating_point()}
         with blame(self.step, self._all_ranks):
-            changed = set().union(*World.from_env().all_gather(self._list_changed_frozen())) if self._frozen else set()
+            changed: set[str] = set()
+            if self._frozen:
+                changed.update(*World.from_env().all_gather(self._list_changed_frozen()))
             frozen = {name: p.data for name, p in self._frozen.items() if name in changed and p.is_floating_point()}
             differing = select_differing(buffers | frozen)  # The sum of a constant mask may overflow.
 

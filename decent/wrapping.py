@@ -98,7 +98,7 @@ def select_differing(tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     per_rank = world.all_gather({_describe(name, tensor): checksum([tensor]) for name, tensor in tensors.items()})
     differing = {}
     for name, tensor in sorted(tensors.items()):
-        checksums = {checksums.get(_describe(name, tensor)) for checksums in per_rank}
+        checksums = {by_tensor.get(_describe(name, tensor)) for by_tensor in per_rank}
         if len(checksums) > 1 and None not in checksums:
             differing[name] = tensor
     return differing
