@@ -141,7 +141,6 @@ def follow(args: argparse.Namespace) -> None:
         cfg = join_settings.to_config(settings)
         n_workers = count_workers(args, cfg)
         admission.require_room(cfg, run, n_workers=n_workers, command=command)
-        admission.require_disk_space(cfg, run)
         require_no_other_run(Path(cfg.log_dir) / run.name, run.run_id)
 
         # A rehearsal takes a while, so ask again afterward. It need not be repeated after a mere outage.
@@ -241,6 +240,7 @@ def check_by_rehearsal(args: argparse.Namespace, status: reception.Status, setti
 
     admission.require_same_program(local, run, status.commit)
     admission.require_same_corpus(local, run, args.address)
+    admission.require_disk_space(cfg, run)
 
 
 def parse_arguments(argv: list[str] | None) -> argparse.Namespace:

@@ -64,8 +64,8 @@ def require_disk_space(cfg: Config, run: RunFacts) -> None:
     free_bytes = shutil.disk_usage(next(path for path in (log_dir, *log_dir.parents) if os.path.exists(path))).free
     if free_bytes < needed_bytes:
         raise ValueError(
-            f'log_dir = "{cfg.log_dir}" has {free_bytes / 1e9:.1f} GB free, but the run\'s checkpoints need at least '
-            f"{needed_bytes / 1e9:.1f} GB: make room, or pass another log_dir"
+            f'log_dir = "{cfg.log_dir}" has {free_bytes / 1e6:,.0f} MB free, but the run\'s checkpoints need at least '
+            f"{needed_bytes / 1e6:,.0f} MB: make room, or pass another log_dir"
         )
 
 

@@ -156,7 +156,7 @@ def test_disk_without_room_for_the_checkpoints_is_refused(tmp_path, monkeypatch)
     admission.require_disk_space(cfg, run)
 
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=10**8))
-    with pytest.raises(ValueError, match=r"has 0\.1 GB free, but the run's checkpoints need at least 1\.1 GB"):
+    with pytest.raises(ValueError, match=r"has 100 MB free, but the run's checkpoints need at least 1,116 MB"):
         admission.require_disk_space(cfg, run)
 
 
