@@ -243,7 +243,8 @@ def test_no_refusal_interrupts_the_run(launcher, tmp_path):
         copy_checkout(tmp_path / "edited")
         with open(tmp_path / "edited/model.py", "a") as file:
             file.write("# edited\n")
-        assert "another version" in newcomer.refusal(commands.follow.replace(str(ROOT), str(tmp_path / "edited"), 1))
+        edited_command = commands.follow.replace(f"{ROOT}/scripts", f"{tmp_path}/edited/scripts")
+        assert "another version" in newcomer.refusal(edited_command)
         assert not (newcomer.directory / "log").exists()
 
         shutil.copytree(launcher.compare_with().dir, newcomer.directory / "log/ours")
