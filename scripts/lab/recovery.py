@@ -5,7 +5,7 @@
 Each method trains docs/results/small.toml at a constant learning rate. The run is then resumed at an early and a late
 step: from the state of one worker, as after an emergency checkpoint, and from the mean of all states but one, as after
 the loss of a disk. The table says how far each resumed run is behind the uninterrupted one 60 to 120 steps later, in
-validation loss and in steps. The lags in decent/run/checkpoint.py come from these figures.
+validation loss and in steps. The lags in decent/run/checkpoint/manager.py come from these figures.
 """
 
 import json

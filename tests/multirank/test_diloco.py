@@ -5,7 +5,7 @@ import torch
 from torch import nn
 
 from decent import DiLoCo, World
-from decent.checksum import are_equal
+from decent.ranks.collectives import are_equal
 from tests.multirank.workers import bytes_received, in_workers
 
 N = 3

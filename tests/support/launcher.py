@@ -1,0 +1,296 @@
+"""Launches train.py for the tests, each run in its own working directory, on one small corpus.
+
+Most runs fork from a server that has already imported torch and wandb (fork_server.py), which takes 0.3 s instead of
+3 s. `Launcher.start` uses fresh processes instead, as a user would.
+"""
+
+import functools
+import json
+import os
+import re
+import select
+import shutil
+import socket
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from subprocess import PIPE
+from typing import Any
+
+import numpy as np
+import torch.distributed as dist
+
+from tests.support.fork_server import Worker
+
+ROOT = Path(__file__).resolve().parents[2]
+TRAIN_PY = ROOT / "train.py"
+
+VOCAB_SIZE = 300
+CONTEXT_LENGTH = 16
+BATCH_SIZE = 8
+EVAL_STEPS = 2
+
+STILL = ("train.lr_schedule.lr=0", "train.lr_schedule.eta_min=0")  # These overrides freeze the parameters.
+TWO_WORKERS = ("--standalone", "--nproc_per_node=2")  # torchrun options
+DETERMINISTIC_METRICS = {"step", "tokens", "val_loss", "train_loss", "lr", "consensus_distance"}
+
+# Workers must not inherit these from a cluster, a torchrun or a W&B login around the tests.
+OUTER_VARIABLES = re.compile(r"WANDB|SLURM|TORCHELASTIC|MASTER_|(LOCAL_|GROUP_)?(RANK|WORLD_SIZE)")
+
+CONFIG = f"""
+log_dir = "./log"
+dataset = "sotu"
+in_memory = false
+[log]
+wandb_log = false
+eval_interval = 5
+eval_steps = {EVAL_STEPS}
+[train]
+topology = "exp"
+global_batch_size = {BATCH_SIZE}
+context_length = {CONTEXT_LENGTH}
+n_steps = 12
+compile = false
+amp = false
+[train.optim]
+accum_steps = 2
+[train.lr_schedule]
+lr = 1e-2
+warmup_steps = 2
+eta_min = 1e-3
+[model]
+n_layers = 1
+n_heads = 2
+n_embd = 16
+vocab_size = {VOCAB_SIZE}
+"""
+
+
+@dataclass(frozen=True)
+class Run:
+    """The outcome of a run."""
+
+    codes: list[int]  # The exit code of each rank. -14 (SIGALRM) means that it hung and was killed.
+    errors: list[str]  # The stderr of each rank.
+    log_dir: Path
+
+    @property
+    def dir(self) -> Path:
+        """The run directory, which must be the only entry of log_dir."""
+        [run_dir] = self.log_dir.iterdir()
+        return run_dir
+
+    @property
+    def log(self) -> list[str]:
+        return (self.dir / "train.log").read_text().splitlines()
+
+    @property
+    def metrics(self) -> list[dict[str, Any]]:
+        lines = (self.dir / "metrics.jsonl").read_text().splitlines()
+        return [json.loads(line) for line in lines]
+
+    @property
+    def losses(self) -> list[tuple[float, float]]:
+        """The validation loss and the training loss of each evaluation."""
+        return [(metrics["val_loss"], metrics["train_loss"]) for metrics in self.metrics]
+
+
+class Launcher:
+    """Runs train.py with a tiny configuration and corpus, both of which it writes to `folder`."""
+
+    def __init__(self, folder: Path, server: "subprocess.Popen[str]") -> None:
+        self.folder = folder
+        self.server = server
+
+        self.config = folder / "small.toml"
+        self.config.write_text(CONFIG)
+        self.corpus = folder / "sotu"
+        _write_corpus(self.corpus)
+
+        # Returns a successful reference run. Tests with the same arguments share it, so they must not modify it.
+        self.compare_with = functools.cache(functools.partial(self.run, code=0))
+
+    def place(self) -> Path:
+        """Create a working directory for a run."""
+        return Path(tempfile.mkdtemp(dir=self.folder))
+
+    def arguments(self, config: Path | None, overrides: tuple[str, ...], train_py: Path = TRAIN_PY) -> list[str]:
+        """Return the argv of a worker. A config of None selects the tiny one."""
+        return [str(train_py), str(config or self.config), f"data_dir={self.corpus}", *overrides]
+
+    def environment(self, place: Path, env: dict[str, str] | None) -> dict[str, str]:
+        """Return an isolated, CPU-only environment for a run in `place`, updated with `env`."""
+        inherited = {key: value for key, value in os.environ.items() if not OUTER_VARIABLES.match(key)}
+        isolation = {"HOME": str(place), "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
+        return inherited | isolation | (env or {})
+
+    def run(
+        self,
+        *overrides: str,
+        n: int = 1,
+        nodes: int = 1,
+        config: Path | None = None,
+        env: dict[str, str] | None = None,
+        last_rank: tuple[str, ...] = (),
+        log_dirs: Sequence[Path] = (),
+        first: str = "",
+        train_py: Path = TRAIN_PY,
+        timeout_s: int = 60,
+        code: int | None = None,
+    ) -> Run:
+        """Fork n workers from the server, and wait for them to exit.
+
+        Args:
+            nodes: The number of simulated nodes over which the workers are spread evenly.
+            last_rank: Additional overrides for the last rank only.
+            log_dirs: One log_dir per node, to simulate node-local storage.
+            first: Python code that each worker runs before the script. See `Worker` for the names that it can use.
+            train_py: The script to run.
+            code: The exit code that every worker must have. None accepts any.
+        """
+        place = self.place()
+
+        # Like torchrun's agent, the launcher hosts the rendezvous store.
+        store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+
+        workers = []
+        for rank in range(n):
+            worker_env = self.environment(place, env)
+            if n > 1:
+                worker_env |= _torchrun_variables(rank, world_size=n, local_world_size=n // nodes, port=store.port)
+
+            worker_overrides = overrides
+            if log_dirs:
+                node = rank * nodes // n
+                worker_overrides += (f"log_dir={log_dirs[node]}",)
+            if rank == n - 1:
+                worker_overrides += tuple(last_rank)
+
+            argv = self.arguments(config, worker_overrides, train_py)
+            output_prefix = str(place / f"rank{rank}")
+            workers.append(Worker(argv, worker_env, cwd=str(place), output_prefix=output_prefix, first=first))
+
+        codes = self._fork_and_wait(workers, timeout_s)
+        errors = [(place / f"rank{rank}.err").read_text() for rank in range(n)]
+        if code is not None:
+            assert codes == [code] * n, errors
+        return Run(codes, errors, place / "log")
+
+    def _fork_and_wait(self, workers: list[Worker], timeout_s: int) -> list[int]:
+        """Send a request to the fork server, and return the workers' exit codes."""
+        assert self.server.stdin is not None
+        assert self.server.stdout is not None
+
+        self.server.stdin.write(json.dumps([timeout_s, workers]) + "\n")
+        self.server.stdin.flush()
+
+        readable, _, _ = select.select([self.server.stdout], [], [], timeout_s + 20)
+        assert readable, "the fork server does not respond"
+        return json.loads(self.server.stdout.readline())
+
+    def start(
+        self, place: Path, *overrides: str, torchrun: tuple[str, ...] = (), first: str = "", **env: str
+    ) -> "subprocess.Popen[str]":
+        """Start a run in fresh processes, under torchrun if its options are given. Pass the result to `finish`."""
+        script, *arguments = self.arguments(None, overrides)
+
+        if first:
+            lines = [
+                "import runpy, sys",
+                f"sys.path.insert(0, {str(ROOT)!r})",
+                first,
+                f"runpy.run_path({script!r}, run_name='__main__')",
+            ]
+            wrapper = place / "worker.py"
+            wrapper.write_text("\n".join(lines) + "\n")
+            script = str(wrapper)
+
+        command = [sys.executable]
+        if torchrun:
+            command += ["-m", "torch.distributed.run", *torchrun]
+        command += [script, *arguments]
+
+        with open(place / "err", "a") as stderr:
+            return subprocess.Popen(command, cwd=place, env=self.environment(place, env), stderr=stderr, text=True)
+
+
+@contextmanager
+def open_launcher(folder: Path, *, first: str = "") -> Iterator[Launcher]:
+    """Start a fork server, which runs the Python code `first` before it imports torch, and yield its Launcher."""
+    program = [f"import sys; sys.path[0] = {str(ROOT)!r}", first, "from tests.support.fork_server import main; main()"]
+    command = [sys.executable, "-c", "\n".join(program)]
+    env = {**os.environ, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
+    env["OBJC_DISABLE_INITIALIZE_FORK_SAFETY"] = "YES"  # Otherwise macOS aborts a fork that uses a system framework.
+
+    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True, env=env, cwd=ROOT) as server:
+        yield Launcher(folder, server)
+
+
+def _write_corpus(directory: Path) -> None:
+    """Write random tokens from a skewed distribution, so that a model has something to learn."""
+    directory.mkdir()
+    rng = np.random.default_rng(0)
+    for split, n_tokens in (("train", 4000), ("val", 1000)):
+        token_ids = rng.zipf(1.5, n_tokens).clip(1, VOCAB_SIZE) - 1
+        token_ids.astype("<u2").tofile(directory / f"{split}.bin")
+
+
+def _torchrun_variables(rank: int, *, world_size: int, local_world_size: int, port: int) -> dict[str, str]:
+    """Return the environment variables that torchrun would set for a rank."""
+    node, local_rank = divmod(rank, local_world_size)
+    return {
+        "RANK": str(rank),
+        "WORLD_SIZE": str(world_size),
+        "LOCAL_RANK": str(local_rank),
+        "LOCAL_WORLD_SIZE": str(local_world_size),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+        "TORCHELASTIC_USE_AGENT_STORE": "True",
+        "TORCHELASTIC_RESTART_COUNT": "0",
+        "NCCL_HOSTID": f"host{node}",  # This makes NCCL treat each simulated node as a separate host.
+    }
+
+
+def finish(place: Path, *processes: "subprocess.Popen[str]") -> Run:
+    """Wait for processes that `Launcher.start` started in `place`. The result has their combined stderr."""
+    try:
+        codes = [process.wait(270) for process in processes]
+    finally:
+        for process in processes:
+            process.terminate()  # torchrun forwards the signal to its workers.
+            process.wait()
+    return Run(codes, [(place / "err").read_text()], place / "log")
+
+
+def copy_checkout(destination: Path) -> None:
+    """Copy the files that git tracks to a new directory."""
+    tracked = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True)
+    for name in tracked.stdout.splitlines():
+        (destination / name).parent.mkdir(parents=True, exist_ok=True)
+        shutil.copy(ROOT / name, destination / name)
+
+
+def free_port() -> int:
+    """Return a free port below the ephemeral range, so that no other connection takes it by chance."""
+    candidates = range(21_000 + os.getpid() % 5000, 32_768)
+    with socket.socket() as probe:
+        return next(port for port in candidates if probe.connect_ex(("localhost", port)) != 0)
+
+
+def wait_until(condition: Callable[[], object], timeout_s: float = 60) -> None:
+    """Poll until the condition is true, and fail the test after the timeout."""
+    deadline_s = time.monotonic() + timeout_s
+    while not condition():
+        assert time.monotonic() < deadline_s, f"the condition is still false after {timeout_s} s"
+        time.sleep(0.01)
+
+
+def timeless(run: Run, *, code: int = 0) -> list[dict[str, Any]]:
+    """Check the exit code of every rank, and return the metrics that do not depend on timing."""
+    assert run.codes == [code] * len(run.codes), run.errors
+    return [{key: value for key, value in record.items() if key in DETERMINISTIC_METRICS} for record in run.metrics]

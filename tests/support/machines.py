@@ -1,0 +1,115 @@
+"""Runs `decent join` as a user would, each machine in its own working directory."""
+
+import re
+import shlex
+import subprocess
+import sys
+import time
+from contextlib import contextmanager
+
+from tests.support.launcher import ROOT
+
+JOIN = shlex.join([sys.executable, str(ROOT / "scripts/join.py")])
+ENDLESS = "train.n_steps=1000000 log.eval_interval=1000000 log.interval=1 log.run_name=ours"
+
+# The tiny model would train as fast as it can, and starve the other machines. Python imports this file by itself.
+SLOW_STEPS = """
+import os, sys, time
+
+def sleep_in_steps(event, arguments):
+    if event == "import" and arguments[0] == "decent.run.start":
+        from torch.optim.optimizer import register_optimizer_step_post_hook
+        register_optimizer_step_post_hook(lambda *_: step())
+
+def step():
+    time.sleep(0.2)
+    if os.path.exists("crash"):
+        raise RuntimeError("this machine is broken")
+
+sys.addaudithook(sleep_in_steps)
+"""
+
+
+class Machine:
+    """One machine's terminal and disk.
+
+    Args:
+        enter: returns the command line that runs a command on this machine. By default, that is this one.
+    """
+
+    def __init__(self, launcher, directory, enter=lambda *command: list(command)):
+        self.directory = directory
+        self.enter = enter
+        self.process = None
+
+        directory.mkdir()
+        (directory / "output").touch()
+        (directory / "sitecustomize.py").write_text(SLOW_STEPS)
+        self.env = launcher.environment(directory, {"PYTHONPATH": str(directory)})
+
+    def start(self, command):
+        """Start a shell command, whose process id in its own namespace goes to the file `pid`."""
+        line = self.enter("sh", "-c", f"echo $$ >pid && exec {command}")
+        with open(self.directory / "output", "a") as output:
+            options = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            self.process = subprocess.Popen(line, cwd=self.directory, env=self.env, **options)
+
+    def send(self, signal_name):
+        pid = (self.directory / "pid").read_text().strip()
+        subprocess.run(self.enter("sh", "-c", f"kill -{signal_name} {pid}"), cwd=self.directory, check=True)
+
+    def exit_code(self, timeout_s=600):
+        return self.process.wait(timeout_s)
+
+    def refusal(self, command):
+        """Run a command that must be refused, and return its last line."""
+        self.start(command)
+        assert self.exit_code() == 2, self.output
+        assert "Traceback" not in self.output
+        return self.output.splitlines()[-1]
+
+    @property
+    def output(self):
+        return (self.directory / "output").read_text()
+
+    @property
+    def steps(self):
+        """The steps that this machine has shown, in order."""
+        return [int(step) for step in re.findall(r"Trained to step (\d+)", self.output)]
+
+    @property
+    def starts(self):
+        """The number of workers in each start."""
+        return [int(n) for n in re.findall(r"Backend: .*; (\d+) workers? on", self.output)]
+
+    def wait_for(self, condition, timeout_s=400):
+        """Wait until the condition is true. Fail if the command ends first, or after the timeout."""
+        deadline_s = time.monotonic() + timeout_s
+        while not condition() and self.process.poll() is None and time.monotonic() < deadline_s:
+            time.sleep(0.2)
+        assert condition(), self.output[-2000:]
+
+    def wait_for_training(self, n_workers, *, n_steps=2, after_start=0):
+        """Wait until a start with this many workers, later than the first `after_start`, has made some steps."""
+
+        def is_training():
+            since_last_start = self.output.rpartition("Backend: ")[2]
+            return self.starts[after_start:][-1:] == [n_workers] and since_last_start.count("Trained to") >= n_steps
+
+        self.wait_for(is_training)
+
+
+@contextmanager
+def stopping(*machines):
+    """Print the machines' output after the block, and stop those that are still running."""
+    try:
+        yield machines
+    finally:
+        running = [machine for machine in machines if machine.process and machine.process.poll() is None]
+        for machine in running:
+            machine.send("TERM")
+        for machine in running:
+            machine.exit_code()
+        for machine in machines:
+            lines = [line for line in machine.output.splitlines() if "Trained to" not in line]
+            print(f"\n--- {machine.directory.name}", *lines, sep="\n")

@@ -1,0 +1,59 @@
+"""Runs the two-machine commands of docs/start.md on nodes whose host names resolve only to their own loopback."""
+
+import re
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from scripts.lab.network import build_lab
+from tests.support.launcher import ROOT
+from tests.system.test_netlab import needs_lab
+
+ADDRESSES = {"<first machine>": "10.88.0.11", "<second machine>": "10.88.0.12"}
+RESOLVE_HOSTNAME_TO_LOOPBACK = r"""
+printf '127.0.0.1 localhost\n127.0.1.1 %s\n' "$(hostname)" >"hosts-$(hostname)"
+mount --bind "hosts-$(hostname)" /etc/hosts
+echo 'hosts: files' >nsswitch && mount --bind nsswitch /etc/nsswitch.conf
+"""
+
+
+def commands(heading):
+    """Return the torchrun commands below a heading, the first one for the first machine."""
+    docs = (ROOT / "docs/start.md").read_text(encoding="utf-8").replace("\\\n", "")
+    [section] = re.findall(rf"^## {heading}$(.*?)^## ", docs, re.DOTALL | re.MULTILINE)
+    return re.findall(r"^    ((?:until )?torchrun .*)$", section, re.MULTILINE)
+
+
+@needs_lab
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("heading", ["Two machines without SLURM", "Two desktops that come and go"])
+def test_two_machines_train_by_address(launcher, tmp_path, heading):
+    env = launcher.environment(
+        tmp_path, {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int("until" in commands(heading)[0]))}
+    )
+    env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
+    tiny_run = " ".join(launcher.arguments(None, ("train.n_steps=5", "train.timeout_s=60")))
+    with build_lab(["unlimited"] * 2) as lab:
+        processes = []
+        for node, command in enumerate(commands(heading)):
+            for placeholder, address in ADDRESSES.items():
+                command = command.replace(placeholder, address)
+            command = command.replace("last_call_timeout=5", "last_call_timeout=60")
+            command = re.sub("nproc_per_node=gpu", "nproc_per_node=1", command)
+            command = re.sub(r"train\.py \S+", tiny_run, command).replace("sleep 60", "exit 1")
+            line = lab.command(
+                "unshare",
+                "--mount",
+                "bash",
+                "-c",
+                RESOLVE_HOSTNAME_TO_LOOPBACK + command,
+                node=f"node{node}",
+                cwd=tmp_path,
+            )
+            processes.append(subprocess.Popen(line, env=env, stdin=subprocess.DEVNULL))
+        assert [process.wait(500) for process in processes] == [0, 0]
+    [log] = tmp_path.glob("log/*/train.log")
+    assert "; 2 workers" in log.read_text()

@@ -1,0 +1,175 @@
+"""Elastic training under torchrun. The slow tests use real nodes in network namespaces."""
+
+import json
+import re
+import subprocess
+import sys
+import time
+from dataclasses import replace
+from subprocess import DEVNULL, STDOUT
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from decent.run.checkpoint.manager import GOSSIP_LAG_STEPS
+from decent.run.start import resolve_topology
+from scripts.lab.network import build_lab
+from tests.support.launcher import finish, wait_until
+from tests.system.test_netlab import needs_lab
+from tests.unit.decent.run.test_directory import WORLD, make_config, single_process
+
+__all__ = ["single_process"]  # an imported fixture
+ELASTIC = {"TORCHELASTIC_MAX_RESTARTS": "9"}
+SEPARATE_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
+EVAL_INTERVAL = 20  # steps between two evaluations
+
+# The number of workers of each start that has got as far as its batch sizes, which are logged after "Resumed from".
+WORKER_COUNT = r"(?s); (\d+) workers(?:(?!Backend:).)*?Global batch"
+
+
+@pytest.mark.fault
+@pytest.mark.timeout(300)
+def test_torchrun_does_not_restart_after_invalid_input(launcher, tmp_path):
+    options = ("--standalone", "--nproc_per_node=2", "--max-restarts=50")
+    run = finish(tmp_path, launcher.start(tmp_path, "train.nsteps=3", torchrun=options))
+    assert run.codes != [0]
+    assert run.errors[0].count("unknown key train.nsteps") == 1
+
+
+def test_local_rank_argument_is_accepted(launcher):
+    for argument in ("--local-rank=0", "--local_rank=0"):  # python -m torch.distributed.launch, and older ones
+        launcher.run(argument, "train.n_steps=3", code=0)
+
+
+@pytest.mark.parametrize("store_stays", ["True", "False"])
+def test_log_says_that_no_node_can_join(launcher, store_stays):
+    env = {**ELASTIC, "TORCHELASTIC_USE_AGENT_STORE": store_stays}
+    run = launcher.run("train.n_steps=3", env=env, code=0)
+    assert ("A node that joins would end this run" in "".join(run.log)) == (store_stays == "True")
+
+
+@given(n=st.integers(1, 500), world_size=st.integers(1, 64))
+def test_local_batch_sizes_differ_by_at_most_one(n, world_size):
+    rows = [replace(WORLD, rank=rank, world_size=world_size).rows(n) for rank in range(world_size)]
+    assert [i for part in rows for i in range(n)[part]] == list(range(n))
+    sizes = [part.stop - part.start for part in rows]
+    assert max(sizes) - min(sizes) <= 1
+
+
+@pytest.mark.parametrize("micro_batch_size", [None, 2])
+def test_uneven_local_batches_give_the_mean_over_sequences(launcher, micro_batch_size):
+    """Three workers take 2, 3 and 3 of 8 sequences."""
+    options = ("train.backend=pytorchddp", "train.optim.eps=1e-3", "log.eval_interval=4")
+    one = launcher.run(*options)
+    three = launcher.run(*options, f"train.micro_batch_size={micro_batch_size}", n=3, env=ELASTIC, code=0)
+    for (val, train), (expected_val, expected_train) in zip(three.losses, one.losses, strict=True):
+        assert (val, train) == pytest.approx((expected_val, expected_train), rel=1e-5)
+
+
+@pytest.mark.parametrize(("n_nodes", "name"), [(1, "exp"), (2, "alternating-exp-ring"), (3, "exp")])
+def test_topology_adapts_to_the_number_of_nodes(tmp_path, single_process, n_nodes, name):
+    cfg, world = make_config(tmp_path, topology="alternating-exp-ring"), replace(WORLD, world_size=n_nodes)
+    assert resolve_topology(replace(world, max_restarts=9), cfg)[1].train.topology == name
+    if name == "exp":
+        with pytest.raises(ValueError, match="needs an even number of nodes"):
+            resolve_topology(world, cfg)
+
+
+class Nodes:
+    """An elastic run on up to three nodes with local storage. node2 hosts torchrun's store; its logs are checked."""
+
+    def __init__(self, lab, launcher, n_local, override):
+        self.lab = lab
+        self.place = launcher.place()
+        self.n_local = n_local
+
+        options = f"--nnodes=1:3 --nproc_per_node={n_local} --max-restarts=99 --rdzv-backend=c10d"
+        options += " --rdzv-endpoint=node2:29400 --rdzv-conf=last_call_timeout=5"
+        endless = f"train.n_steps=1000000 log.eval_interval={EVAL_INTERVAL}"
+        endless += " log.checkpoint_interval=1000000 train.topology=None"
+        train = launcher.arguments(None, (*endless.split(), override))
+        self.command = [sys.executable, "-m", "torch.distributed.run", *options.split(), *train]
+        self.env = {**launcher.environment(self.place, SEPARATE_STORE), "PYTHONUNBUFFERED": "1"}
+        self.processes = []
+
+    def start(self, *nodes):
+        for node in nodes:
+            line = ["sh", "-c", 'echo $$ >"$0" && exec "$@"', str(self.place / f"pid{node}"), *self.command]
+            log_dir = f"log_dir={self.place}/node{node}"
+            command = self.lab.command(*line, log_dir, node=f"node{node}", cwd=self.place)
+            with open(self.place / f"node{node}.log", "a") as log:
+                self.processes.append(subprocess.Popen(command, env=self.env, stdin=DEVNULL, stdout=log, stderr=STDOUT))
+
+    def kill_all(self, node):
+        self.lab.run("sh", "-c", f"kill -9 $(ip netns pids node{node})")
+
+    def kill_torchrun(self, node):
+        self.lab.run("kill", "-9", (self.place / f"pid{node}").read_text().strip())
+
+    @property
+    def metrics(self):
+        texts = [path.read_text() for path in self.place.glob("node2/*/metrics.jsonl")]
+        return [json.loads(line) for line in "".join(texts).splitlines(True) if line.endswith("\n")]
+
+    def find(self, pattern):
+        """Return the numbers that a pattern finds in the log."""
+        text = "".join(path.read_text() for path in self.place.glob("node2/*/train.log"))
+        return [int(number) for number in re.findall(pattern, text)]
+
+    def expect_training(self, event, n_nodes):
+        """Wait until n_nodes nodes are training, and check that no step was lost or repeated."""
+        n_workers = n_nodes * self.n_local
+        before = self.metrics
+        n_starts = len(self.find(WORKER_COUNT))
+        start_s = time.monotonic()
+
+        wait_until(lambda: self.find(WORKER_COUNT)[n_starts:][-1:] == [n_workers], 300)
+        resumed = self.find(r"Resumed from .*: step (\d+)")
+
+        # Shortly after a checkpoint, repeating the steps since then would be cheaper than using one worker's state.
+        safe_step = max([0, *resumed[-1:]]) + GOSSIP_LAG_STEPS + 1
+        wait_until(lambda: self.metrics[-1:] and self.metrics[-1]["step"] > safe_step, 100)
+
+        seconds = time.monotonic() - start_s
+        after = self.metrics
+        steps = f"from step {resumed[-1]}, evaluated until {before[-1]['step']}" if before else "from the beginning"
+        print(f"{event}: {seconds:.0f} s to the next evaluation, {n_workers} workers, {steps}", flush=True)
+
+        expected_steps = list(range(EVAL_INTERVAL, EVAL_INTERVAL * len(after) + 1, EVAL_INTERVAL))
+        assert [metrics["step"] for metrics in after] == expected_steps
+        assert resumed == sorted(resumed)
+        if before:
+            assert before[-1]["step"] <= resumed[-1]
+            assert after[: len(before)] == before
+            assert after[len(before)]["val_loss"] < before[-1]["val_loss"] + 0.2
+
+
+@needs_lab
+@pytest.mark.fault
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize(
+    ("n_local", "override"),
+    [(1, "train.backend=decentdp"), (1, "train.backend=pytorchddp"), (2, "train.island_size=node")],
+)
+def test_training_continues_while_nodes_leave_and_join(launcher, n_local, override):
+    with build_lab(["unlimited"] * 3) as lab:
+        nodes = Nodes(lab, launcher, n_local, override)
+        nodes.start(1, 2)
+        nodes.expect_training("start", 2)
+        nodes.start(0)
+        nodes.expect_training("a node joins", 3)
+        nodes.kill_all(0)
+        nodes.expect_training("the node of rank 0 dies", 2)
+        nodes.start(0)
+        nodes.expect_training("it comes back", 3)
+        nodes.lab.run("ip", "link", "set", "node1", "down")
+        nodes.expect_training("a node loses its network", 2)
+        nodes.kill_torchrun(0)
+        step = nodes.metrics[-1]["step"]
+        wait_until(lambda: nodes.metrics[-1]["step"] > step + 2 * EVAL_INTERVAL)  # Its worker keeps training.
+        nodes.start(0)
+        nodes.expect_training("a torchrun is killed, and started again", 2)
+    for process in nodes.processes:  # They exit with the lab.
+        process.wait()

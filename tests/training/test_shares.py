@@ -1,0 +1,84 @@
+"""Per-worker batch sizes on heterogeneous hardware. tests/multirank covers their effect on the averages."""
+
+import re
+from dataclasses import replace
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from decent.run.hardware.load_balance import divide
+from tests.support.checkpoints import rewind, run_in
+from tests.support.launcher import timeless
+from tests.unit.decent.run.test_directory import WORLD
+
+SLOW_RANK_1 = """
+import os, time, model
+def forward(self, idx, targets=None, usual=model.GPT.forward):
+    time.sleep(5e-3 * len(idx) * (3 if os.environ['RANK'] == '1' else 1) * self.training)
+    return usual(self, idx, targets)
+model.GPT.forward = forward
+"""
+
+
+@given(st.lists(st.floats(1e-3, 10), min_size=1, max_size=9), st.integers(0, 100))
+def test_moving_a_sequence_to_another_worker_would_not_shorten_the_step(seconds, n_extra):
+    shares = divide(len(seconds) + n_extra, seconds)
+    assert sum(shares) == len(seconds) + n_extra
+    last_s = max((n * s for n, s in zip(shares, seconds, strict=True) if n > 1), default=0)
+    assert all((n + 1) * s >= last_s * (1 - 1e-9) for n, s in zip(shares, seconds, strict=True))
+
+
+@given(st.lists(st.integers(1, 50), min_size=1, max_size=9), st.integers(1, 4))
+def test_local_batch_sizes_are_proportional_to_the_shares(shares, factor):
+    ranks = [replace(WORLD, rank=rank, world_size=len(shares), shares=tuple(shares)) for rank in range(len(shares))]
+    rows = [rank.rows(factor * sum(shares)) for rank in ranks]
+    assert [part.stop - part.start for part in rows] == [factor * n for n in shares]
+    assert ranks[0].mean_rows(factor * sum(shares), len(shares)) == pytest.approx(factor * sum(shares) / len(shares))
+
+
+@pytest.mark.parametrize(
+    "options", ["train.comm_dtype=int8", "train.backend=diloco train.outer_every=3", "train.backend=pytorchddp"]
+)
+def test_slow_worker_gets_a_smaller_batch_and_keeps_it_after_a_resume(launcher, tmp_path, options):
+    arguments = (*options.split(), "train.shares=auto", "log.checkpoint_interval=5", "log.keep_checkpoints=9")
+    uninterrupted = launcher.run(*arguments, n=2, nodes=2, first=SLOW_RANK_1, code=0)
+    (shares,) = re.findall(r"all ranks: (\d+), (\d+)", "".join(uninterrupted.log))
+    assert 5 <= int(shares[0]) <= 7
+    metrics = timeless(uninterrupted)
+    # Resume on a single node, where no worker is slow.
+    resumed = run_in(rewind(uninterrupted, tmp_path, to_step=5), launcher, *arguments, n=2)
+    assert timeless(resumed) == metrics
+    assert re.findall(r"all ranks: (\d+), (\d+)", "".join(resumed.log)) == [shares] * 2
+
+
+def test_only_the_first_start_reports_a_slow_worker_on_another_node(launcher, tmp_path):
+    runs = [run_in(tmp_path, launcher, f"train.n_steps={n}", n=2, nodes=2, first=SLOW_RANK_1, code=0) for n in (3, 4)]
+    hint = r"Rank 1 takes [2-4]\.\d times as long .* with train.shares=auto, a step would"
+    assert [len(re.findall(hint, run.errors[0])) for run in runs] == [1, 0]
+
+
+@pytest.mark.parametrize(
+    ("shares", "message"),
+    [
+        ("[3,1]", "all ranks: 3, 3, 1, 1"),
+        ("[1,2,3,2]", "all ranks: 1, 2, 3, 2"),
+        ("[3,1,1]", "[3,1,1] has 3 numbers, but this run needs 4 (one per worker), or 2 (one per node)"),
+    ],
+)
+def test_shares_are_given_per_node_or_per_worker(launcher, shares, message):
+    run = launcher.run(f"train.shares={shares}", "train.n_steps=3", n=4, nodes=2)
+    assert message in run.errors[0]
+
+
+def test_shares_are_measured_again_on_other_hardware(launcher, tmp_path):
+    options = ("train.shares=auto", "log.checkpoint_interval=5")
+    run_in(tmp_path, launcher, *options, "train.n_steps=5", n=2, nodes=2, first=SLOW_RANK_1, code=0)
+
+    other_cpu = "import torch\ntorch.cpu.get_capabilities = lambda: {'cpu_name': 'another'}"
+    now_rank_0_is_slow = SLOW_RANK_1.replace("== '1'", "== '0'") + other_cpu
+    resumed = run_in(tmp_path, launcher, *options, n=2, nodes=2, first=now_rank_0_is_slow, code=0)
+
+    before, after = (int(share) for share in re.findall(r"all ranks: (\d+), ", "".join(resumed.log)))
+    assert before > 4 > after
+    assert any("Resumed from" in line for line in resumed.log)

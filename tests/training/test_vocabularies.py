@@ -1,0 +1,259 @@
+"""Every kind of tokenizer works in sample.py, evaluate.py and export_hf.py, and is preserved by training."""
+
+import json
+import os
+import pickle
+import shutil
+from pathlib import Path
+
+import numpy as np
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, processors, trainers
+from transformers import AutoModelForCausalLM, AutoTokenizer
+
+from data.corpus import read_vocabulary
+from data.loader import TokenDataset
+from data.prepare.pipeline import Job, prepare
+from data.prepare.sources import local_files
+from data.tokenizer import encode_by, encoding_of_model, gpt2_encoding
+from data.vocabulary import OwnEncoding, keep_encoding, read_encoding
+from scripts import evaluate, export_hf, sample
+from scripts.common.run_files import load_gpt
+from tests.support.launcher import ROOT
+from tests.support.models import CONTEXT, save_model
+
+TEXT = "The rain, [it] falls:\n naïve \u65e5\u672c\u8a9e \U0001f600 3rd"
+WORDS = "the rain falls on the river and the old mill"  # which also WordPiece writes back
+IDS = {c: i for i, c in enumerate(sorted({*TEXT, *WORDS}))}
+
+
+def train(tokenizer, trainer, cut, decoder):
+    """Return a tokenizer of the texts, with the limits of its last use."""
+    tokenizer.pre_tokenizer, tokenizer.decoder = cut, decoder
+    tokenizer.train_from_iterator([TEXT, WORDS] * 20, trainer)
+    tokenizer.enable_truncation(5)
+    tokenizer.enable_padding(length=5)
+    return tokenizer
+
+
+def byte_pairs(end="<|endoftext|>", *, prefix=False):
+    letters = pre_tokenizers.ByteLevel.alphabet()
+    trainer = trainers.BpeTrainer(vocab_size=300, special_tokens=[end], initial_alphabet=letters, show_progress=False)
+    return train(Tokenizer(models.BPE()), trainer, pre_tokenizers.ByteLevel(prefix), decoders.ByteLevel())
+
+
+def write_characters(folder):
+    """Write the files of nanoGPT's data/shakespeare_char/prepare.py."""
+    for split in ("train", "val"):
+        np.array([IDS[c] for c in TEXT * 20], "<u2").tofile(folder / f"{split}.bin")
+    (folder / "meta.pkl").write_bytes(pickle.dumps({"vocab_size": len(IDS), "stoi": IDS, "itos": {}}))
+
+
+def write_older_files(folder):
+    """Write what slow tokenizers had, with added tokens."""
+    byte_pairs().model.save(str(folder))
+    (folder / "added_tokens.json").write_text('{"<|user|>": 301, "<|pad|>": 300}')
+    (folder / "special_tokens_map.json").write_text(
+        '{"pad_token": "<|pad|>", "eos_token": {"content": "<|endoftext|>"}}'
+    )
+
+
+def write_without_weights(folder):
+    """Add tokens, also the end of a text, without weights for them: the model's table was not resized."""
+    tokenizer = byte_pairs("<mask>")
+    tokenizer.add_special_tokens(["<|endoftext|>", "<|pad|>"])
+    tokenizer.save(str(folder / "tokenizer.json"))
+    (folder / "tokenizer_config.json").write_text('{"eos_token": "<|endoftext|>", "pad_token": "<|pad|>"}')
+
+
+def write_older_merges(folder):
+    """Write merges as tokenizers before 0.20 did, of a vocabulary that names no end of text."""
+    saved = json.loads(byte_pairs("<mask>", prefix=True).to_str())
+    saved["model"]["merges"] = [" ".join(merge) for merge in saved["model"]["merges"]]
+    (folder / "tokenizer.json").write_text(json.dumps(saved))
+
+
+def write_unigram(folder):
+    pieces = ["<unk>", "<s>", "</s>", "\u2581The", "\u2581rain", *sorted({*TEXT, "\u2581"} - {" "})]
+    tokenizer = Tokenizer(models.Unigram([(piece, -1.0 - (len(piece) == 1)) for piece in pieces], unk_id=0))
+    tokenizer.pre_tokenizer, tokenizer.decoder = pre_tokenizers.Metaspace(), decoders.Metaspace()
+    tokenizer.normalizer = normalizers.NFC()
+    tokenizer.save(str(folder / "tokenizer.json"))
+
+
+def write_word_pieces(folder):
+    special = ["[UNK]", "[CLS]", "[SEP]"]
+    trainer = trainers.WordPieceTrainer(vocab_size=60, special_tokens=special, show_progress=False)
+    model, cut = models.WordPiece(unk_token="[UNK]"), pre_tokenizers.BertPreTokenizer()
+    tokenizer = train(Tokenizer(model), trainer, cut, decoders.WordPiece())
+    tokenizer.normalizer = normalizers.BertNormalizer()
+    tokenizer.post_processor = processors.BertProcessing(("[SEP]", 2), ("[CLS]", 1))
+    tokenizer.save(str(folder / "tokenizer.json"))
+    (folder / "tokenizer_config.json").write_text('{"tokenizer_class": "BertTokenizer", "sep_token": "[SEP]"}')
+
+
+KINDS = {
+    # what writes the files of a vocabulary, its size, a text that it writes back, and the end of a text
+    "gpt2": (Path.exists, 50257, TEXT, 50256),
+    "gpt2-4096": (Path.exists, 4096, TEXT, 4095),
+    "characters": (write_characters, len(IDS), TEXT, None),
+    "older files": (write_older_files, 302, f"<|user|>{TEXT}", 0),
+    "too many added": (write_without_weights, 300, f"<|pad|>{TEXT}", None),
+    "older merges": (write_older_merges, 300, f" {TEXT}", None),
+    "unigram": (write_unigram, 5 + len({*TEXT}), TEXT, 2),
+    "word pieces": (write_word_pieces, 60, WORDS, 2),
+}
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_text_round_trips_with_every_tokenizer(kind, tmp_path, capsys, monkeypatch):
+    model, hf, corpus = (tmp_path / name for name in ("model", "hf", "corpus"))
+    write, vocab_size, text, end = KINDS[kind]
+    model.mkdir()
+    write(model)
+    save_model(model / "best_model.pth", vocab_size=vocab_size, bias=kind == "gpt2")
+    save_model(tmp_path / "gpt2.pth", vocab_size=50257)
+    gpt, encoding = load_gpt(str(model), "cpu")
+    ids, ends = encoding.encode_ordinary(text), [] if end is None else [end]
+    assert (encoding.eot_token, encoding.n_vocab) == (end, vocab_size)
+    assert encoding.decode(ids).strip() == text.strip()
+    long = f"{text} " * 3000  # which is cut, for the memory that it takes
+    assert encode_by(encoding, long, is_whole=False).tolist() == encoding.encode_ordinary(long)
+
+    assert export_hf.main([str(model), str(hf)]) == 0
+    tokenizer, theirs = AutoTokenizer.from_pretrained(hf), AutoModelForCausalLM.from_pretrained(hf)
+    assert tokenizer(text, add_special_tokens=False)["input_ids"] == ids
+    assert len(tokenizer("the " * 100, truncation=True)["input_ids"]) == CONTEXT
+    assert tokenizer.eos_token_id == theirs.config.eos_token_id == end
+    x = torch.tensor([[*ends, *ids][:CONTEXT]])
+    assert theirs(x, labels=x).loss.item() == pytest.approx(gpt(x[:, :-1], x[:, 1:])[1].item(), rel=1e-5)
+
+    corpus.mkdir()
+    keep_encoding(read_encoding(model, vocab_size), corpus)
+    if kind == "gpt2":  # its model reads a corpus in the small vocabulary, and that one's model a corpus of GPT-2's
+        meta = json.loads((ROOT / "tests/files/b923e09/corpus/meta.json").read_text())
+        (corpus / "meta.json").write_text(json.dumps({**meta, "vocab_size": 4096}))
+    spelled = {"gpt2": gpt2_encoding(4096), "gpt2-4096": gpt2_encoding()}.get(kind, encoding)
+    tokens = [*encode_by(spelled, ""), *encode_by(spelled, text, is_whole=False)]
+    np.array(tokens, "<u2").tofile(corpus / "a.bin")
+    (tmp_path / "a.txt").write_text(text)
+    capsys.readouterr()
+    is_exact = encoding.decode(ids) == text  # some tokenizers add a space, or lose one
+    for source in (model, hf, tmp_path / "gpt2.pth") if is_exact else (model, hf):
+        for file in (tmp_path / "a.txt", corpus / "a.bin"):
+            assert evaluate.main([str(source), str(file), "--device=cpu"]) == 0
+    lines = capsys.readouterr().out.splitlines()
+    assert lines == [lines[0]] * 4 + lines[4:5] * 2
+
+    starts = []
+    monkeypatch.setattr(
+        "model.GPT.generate", lambda _, x, *__, **___: starts.append(x[0].tolist()) or map(torch.tensor, ids)
+    )
+    assert sample.main([str(model), "--prompt", text]) == 0
+    assert capsys.readouterr().out == text + encoding.decode([*ids, *ids])[len(encoding.decode(ids)) :] + "\n"
+    assert starts == [[*ends, *ids]]
+
+
+@pytest.mark.parametrize(
+    ("content", "vocab_size", "message"),
+    [
+        ("version https://git-lfs.github.com/spec/v1", 300, "cannot load the tokenizer: a Git LFS pointer"),
+        ("{", 300, "cannot load the tokenizer: "),
+        (byte_pairs().to_str(), 299, "tokenizer: it has 300 tokens, but the model has only 299 embeddings"),
+        ("", 300, "vocabulary of 300 tokens (it has 50257, or 4096 when truncated); copy the tokenizer.json"),
+        ("", 52000, "vocabulary of 52000 tokens (it has 50257, or 4096 when truncated); copy the tokenizer.json"),
+    ],
+)
+def test_tokens_that_do_not_fit_are_named(tmp_path, refusal, content, vocab_size, message):
+    save_model(tmp_path / "best_model.pth", vocab_size=vocab_size)
+    (tmp_path / "config.json").write_text("{}")
+    if content:
+        (tmp_path / "tokenizer.json").write_text(content)
+    assert message in refusal(sample.main, tmp_path)
+
+
+@pytest.fixture(params=["run", "nanogpt"])
+def trained(request, tmp_path, monkeypatch):
+    """Folder of an untrained model with a padded vocabulary, which names its corpus in its own way."""
+    monkeypatch.chdir(tmp_path)
+    for folder in ("data/chars", "log/a", "out"):
+        Path(folder).mkdir(parents=True)
+    write_characters(Path("data/chars"))
+    state = save_model(Path("log/a/best_model.pth"), vocab_size=64).state_dict()
+    if request.param == "run":
+        Path("log/a/config.toml").write_text('data_dir = "./data/chars"')
+        return "log/a"
+    args = {"n_layer": 2, "n_head": 2, "n_embd": 8, "block_size": CONTEXT, "vocab_size": 64}
+    model = {f"transformer.{name}": p for name, p in state.items()}
+    torch.save({"model": model, "model_args": args, "config": {"dataset": "chars"}}, "out/ckpt.pt")
+    return "out"
+
+
+def test_model_writes_the_characters_of_its_corpus(trained, capsys, refusal):
+    for prompt in ("", "the rain"):
+        assert sample.main([trained, "--prompt", prompt, "--tokens=60", "--temperature=2", "--device=cpu"]) == 0
+        said = capsys.readouterr().out
+        assert said.startswith(prompt)
+        assert len(said) == len(prompt) + 60 + 1
+        assert len(set(said)) > 9
+        assert set(said) <= IDS.keys()
+    assert f"vocabulary of {len(IDS)} tokens does not contain 'X'" in refusal(sample.main, trained, "--prompt", "the X")
+
+
+def test_run_directory_has_the_tokenizer_of_its_latest_dataset(tmp_path):
+    """A resumed run keeps its tokenizer, however, if the dataset does not name one."""
+    own, of_gpt2 = tmp_path / "own", tmp_path / "gpt2"
+    for corpus in (own, of_gpt2):
+        corpus.mkdir()
+        write_characters(corpus)
+    (of_gpt2 / "meta.pkl").unlink()
+    said = TokenDataset(own, 8, seed=1).description
+    assert f"custom tokenizer with {len(IDS)} tokens; model.vocab_size = {len(IDS)} is enough" in said
+    for corpus, resumes, ids in ((own, False, IDS), (of_gpt2, True, IDS), (of_gpt2, False, {})):
+        TokenDataset(corpus, 8, seed=1).write_vocabulary(tmp_path, resumes=resumes)
+        assert read_vocabulary(tmp_path) == ids
+
+
+class Attack:
+    def __reduce__(self):
+        return os.mkdir, ("attacked",)
+
+
+@pytest.mark.parametrize("meta", [{"stoi": Attack()}, {"stoi": {"a": Attack()}}, {"vocab_size": 65}, {"stoi": 5}, []])
+def test_malicious_or_invalid_meta_pkl_is_ignored(tmp_path, monkeypatch, meta):
+    monkeypatch.chdir(tmp_path)
+    Path("meta.pkl").write_bytes(pickle.dumps(meta))
+    assert read_vocabulary(tmp_path) == {}
+    assert [path.name for path in tmp_path.iterdir()] == ["meta.pkl"]
+
+
+@given(st.sets(st.text(st.characters(codec="utf-8"), min_size=1), min_size=1), st.data())
+def test_any_text_of_known_tokens_is_written_back(tokens, data):
+    letters = {c for token in tokens for c in token}
+    encoding = OwnEncoding({token: i for i, token in enumerate(sorted(tokens | letters))})
+    text = "".join(data.draw(st.lists(st.sampled_from(sorted(tokens)))))
+    assert encoding.decode(encoding.encode_ordinary(text)) == text
+
+
+def test_fine_tuned_run_keeps_the_tokenizer_of_the_initial_model(launcher, tmp_path):
+    """The run, or best_model.pth alone, still works after a move, without the dataset and the initial model."""
+    model, corpus = tmp_path / "model", tmp_path / "corpus"
+    model.mkdir()
+    write_older_files(model)
+    save_model(model / "best_model.pth", vocab_size=302)
+    (tmp_path / "a.txt").write_text("<|user|>The rain falls.\n" * 200)
+    prepare(Job(local_files([f"{tmp_path}/a.txt"], "text"), 1, encoding=encoding_of_model(str(model))), corpus)
+    sizes = ("model.n_layers=2", "model.n_embd=8", "model.vocab_size=302", "train.n_steps=3")
+    refused = launcher.run(f"init_from={model}", *sizes, code=2)
+    assert f"prepare.py --tokenizer {model} --input FILES --out DIR`; if the tokenizers are the" in refused.errors[0]
+    run = launcher.run(f"init_from={model}", f"data_dir={corpus}", *sizes, code=0)
+    assert any("; train: " in line and " (tokenizer: own-" in line for line in run.log)
+    shutil.rmtree(corpus)
+    shutil.rmtree(model)
+    moved = run.dir.rename(tmp_path / "moved")
+    alone = shutil.copy(moved / "best_model.pth", tmp_path / "alone.pth")
+    for source in (moved, moved / "checkpoint", alone):
+        assert load_gpt(str(source), "cpu")[1].encode_ordinary("<|user|>") == [301]

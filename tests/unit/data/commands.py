@@ -1,0 +1,35 @@
+"""Run the preparation commands, and return their output. A failure must print exactly one line."""
+
+import contextlib
+import io
+import subprocess
+import sys
+from unittest.mock import patch
+
+import pytest
+
+from data.openwebtext import prepare as openwebtext
+from tests.support.launcher import ROOT
+
+
+def run_main(*args, cwd="/", returncode=0):
+    """Run data/openwebtext/prepare.py in this process."""
+    stream = io.TextIOWrapper(io.BytesIO(), write_through=True)
+    with contextlib.chdir(cwd), contextlib.redirect_stdout(stream), contextlib.redirect_stderr(stream):
+        with patch.object(sys, "argv", ["prepare.py", *map(str, args)]), pytest.raises(SystemExit) as caught:
+            sys.exit(openwebtext.main())
+
+    output = stream.buffer.getvalue().decode()
+    assert caught.value.code == returncode, output
+    assert returncode == 0 or len(output.splitlines()) == 1 or "usage:" in output, output
+    return output
+
+
+def run_script(*args, corpus="openwebtext", returncode=0, prefix="", **options):
+    """Run a corpus's prepare.py in a subprocess. `prefix` is a wrapper command, such as prlimit."""
+    command = [*prefix.split(), sys.executable, ROOT / "data" / corpus / "prepare.py", *map(str, args)]
+    result = subprocess.run(command, capture_output=True, text=True, errors="replace", timeout=100, **options)
+
+    assert result.returncode == returncode, result.stderr
+    assert returncode == 0 or len(result.stderr.splitlines()) == 1, result.stderr
+    return result.stdout + result.stderr

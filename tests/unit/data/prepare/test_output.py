@@ -1,0 +1,200 @@
+"""data/prepare/output.py: preparation removes or overwrites only the files that it writes itself."""
+
+import json
+import pickle
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from data.corpus import Meta, read_vocabulary
+from data.vocabulary import OwnEncoding, keep_encoding
+from tests.unit.data.commands import run_main
+
+pytestmark = pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # fork() in a threaded process
+
+TEXT = "A line of text with a few words.\n" * 50
+CHARACTERS = {chr(i): i for i in range(128)}
+PREPARE = ("--input=texts", "--out=out", "--num-proc=1")
+OUTPUTS = {"train.bin", "val.bin", "meta.json"}
+
+
+@pytest.fixture(autouse=True)
+def workspace(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    write({"texts/a.txt": TEXT})
+    Path("out").mkdir()
+
+
+def write(files):
+    for name, content in files.items():
+        Path(name).parent.mkdir(parents=True, exist_ok=True)
+        Path(name).write_bytes(content.encode() if isinstance(content, str) else content)
+
+
+def snapshot(directory):
+    return {str(path): path.read_bytes() for path in Path(directory).rglob("*") if path.is_file()}
+
+
+def prepare(*options, returncode=0):
+    return run_main(*PREPARE, *options, cwd=".", returncode=returncode)
+
+
+def interrupt_preparation():
+    """Leave an unfinished preparation in out/, and return its work directory."""
+    with patch("data.prepare.pipeline.describe_split", side_effect=KeyboardInterrupt):
+        prepare(returncode=130)
+    [work_dir] = Path("out/.prepare").glob("*/")
+    return work_dir
+
+
+def save_tokenizer(directory):
+    """Write a tokenizer in the layout of the transformers library."""
+    Path(directory).mkdir(exist_ok=True)
+    OwnEncoding(CHARACTERS).tokenizer.save(f"{directory}/tokenizer.json")
+    settings = {"model_max_length": 8, "tokenizer_class": "PreTrainedTokenizerFast"}
+    write({f"{directory}/tokenizer_config.json": json.dumps(settings, indent=2) + "\n"})
+
+
+@pytest.mark.parametrize("name", ["notes.txt", "lock", "project/train.bin", "0123456789abcdef/notes.txt"])
+def test_foreign_file_in_the_spool_directory_survives(name):
+    write({f"out/.prepare/{name}": "mine"})
+    prepare()
+    assert snapshot("out/.prepare") == {f"out/.prepare/{name}": b"mine"}
+
+
+def test_stale_work_directory_is_removed():
+    work_dir = interrupt_preparation()
+    write({work_dir / ".00001.npz.123.tmp": "left by a kill", "texts/b.txt": TEXT})
+    prepare()
+    assert {path.name for path in Path("out").iterdir()} == OUTPUTS
+
+
+def test_linked_spool_directory_is_refused():
+    write({"scratch/.git/HEAD": "mine", "scratch/project/a.py": "mine", "scratch/lock": "mine"})
+    before = snapshot("scratch")
+    Path("out/.prepare").symlink_to("../scratch")
+    assert "out/.prepare: is a symbolic link" in prepare(returncode=2)
+    assert snapshot("scratch") == before
+
+
+@pytest.mark.parametrize("is_current", [False, True])
+def test_linked_work_directory_is_not_followed(is_current):
+    work_dir = interrupt_preparation()
+    work_dir.rename("scratch")
+    write({"scratch/train.bin": "mine"})
+    before = snapshot("scratch")
+
+    link = work_dir if is_current else work_dir.with_name("0123456789abcdef")
+    link.symlink_to(Path("scratch").absolute())
+    prepare(returncode=2 if is_current else 0)
+    assert snapshot("scratch") == before
+
+
+@pytest.mark.parametrize("name", ["../lock", "00000.tokens", "00000.npz", "train.bin", "val.bin"])
+def test_linked_temporary_file_is_not_written_through(name):
+    link = interrupt_preparation() / name
+    write({"mine": "mine"})
+    link.unlink()
+    link.symlink_to(Path("mine").absolute())
+    prepare()
+    assert Path("mine").read_text() == "mine"
+
+
+def test_linked_outputs_are_replaced_and_their_targets_survive():
+    prepare("--out=other")
+    before = snapshot("other")
+    for name in OUTPUTS:
+        Path("out", name).symlink_to(f"../other/{name}")
+    prepare("--lines")
+    assert snapshot("other") == before
+    assert Path("out/train.bin").read_bytes() != before["other/train.bin"]
+
+
+@pytest.mark.parametrize(
+    ("name", "content"),
+    [
+        ("meta.json", '{"author": "me"}'),
+        ("tokenizer.json", "{}"),
+        ("tokenizer_config.json", "{}"),
+        ("meta.pkl", pickle.dumps({"stoi": {"a": 0}})),
+        ("train.bin/notes.txt", "mine"),
+    ],
+    ids=["meta.json", "tokenizer.json", "tokenizer_config.json", "meta.pkl", "directory"],
+)
+def test_foreign_file_in_the_output_directory_is_refused_before_any_work(name, content):
+    write({f"out/{name}": content})
+    before = snapshot("out")
+    error = prepare(returncode=2)
+    assert error.startswith(f"error: out/{Path(name).parts[0]}: ")
+    assert snapshot("out") == before
+
+
+def test_model_directory_is_not_overwritten_with_its_own_tokenizer():
+    save_tokenizer("out")
+    before = snapshot("out")
+    assert "out/tokenizer.json: " in prepare("--tokenizer=out", returncode=2)
+    assert snapshot("out") == before
+
+
+def test_tokenizer_of_a_run_directory_is_not_removed():
+    keep_encoding(OwnEncoding(CHARACTERS), Path("out"))
+    prepare(returncode=2)
+    assert read_vocabulary(Path("out")) == CHARACTERS
+
+
+def test_meta_pkl_beside_a_prepared_corpus_survives():
+    prepare()
+    write({"out/meta.pkl": "mine"})
+    prepare("--lines")
+    assert Path("out/meta.pkl").read_text() == "mine"
+
+
+def test_preparation_killed_after_writing_the_tokenizer_resumes():
+    save_tokenizer("model")
+    with patch.object(Meta, "write", side_effect=KeyboardInterrupt):
+        prepare("--tokenizer=model", returncode=130)
+    prepare("--tokenizer=model")
+    assert read_vocabulary(Path("out")) == CHARACTERS
+
+
+def test_lost_tokenizer_file_is_written_again():
+    save_tokenizer("model")
+    prepare("--tokenizer=model")
+    Path("out/tokenizer.json").unlink()
+    prepare("--tokenizer=model")
+    assert read_vocabulary(Path("out")) == CHARACTERS
+
+
+def test_input_file_is_not_overwritten():
+    write({"out/train.bin": TEXT})
+    assert "out/train.bin: is also an input" in prepare("--input=out/train.bin", returncode=2)
+    assert Path("out/train.bin").read_text() == TEXT
+
+
+@pytest.mark.parametrize("pattern", ["notes", "notes/*"])
+def test_outputs_in_the_input_directory_are_not_read_as_text(pattern):
+    write({"notes/a.md": TEXT})
+    options = ("--input", pattern, "--out=notes", "--skip-bad")
+    run_main(*options, cwd=".")
+    before = snapshot("notes")
+    assert "already prepared" in run_main(*options, cwd=".")
+    assert snapshot("notes") == before
+
+
+@pytest.mark.parametrize("encoding", [None, OwnEncoding({"a": 0})], ids=["gpt2", "custom"])
+def test_run_does_not_replace_a_foreign_tokenizer(encoding):
+    save_tokenizer("run")
+    before = snapshot("run")
+    with pytest.raises(ValueError, match=r"run/tokenizer\.json: was not written by"):
+        keep_encoding(encoding, Path("run"))
+    assert snapshot("run") == before
+
+
+def test_run_does_not_remove_meta_pkl():
+    write({"run/meta.pkl": pickle.dumps({"stoi": {"a": 0}})})
+    with pytest.raises(ValueError, match=r"run/meta\.pkl: "):  # It would pass for the model's tokenizer.
+        keep_encoding(None, Path("run"))
+    keep_encoding(OwnEncoding(CHARACTERS), Path("run"))
+    assert Path("run/meta.pkl").exists()
+    assert read_vocabulary(Path("run")) == CHARACTERS

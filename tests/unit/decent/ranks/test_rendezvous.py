@@ -1,0 +1,61 @@
+"""The conclusions from the ranks' first messages. tests/system/test_mixed_nodes.py tests them in whole runs."""
+
+import pytest
+import torch
+from hypothesis import given
+from hypothesis import strategies as st
+
+from decent import World
+from decent.errors import SetupError
+from decent.ranks import rendezvous
+from decent.ranks.rendezvous import PROTOCOL, Greeting, choose_transport, find_node, require_compatible
+
+CPU = Greeting("cpu", why_on_cpu="desk has no GPU", protocol=PROTOCOL)
+NVIDIA = Greeting("cuda", protocol=PROTOCOL)
+AMD = NVIDIA._replace(has_amd_gpu=True)
+
+
+@given(st.lists(st.sampled_from([CPU, NVIDIA, AMD]), min_size=1), st.sampled_from([CPU, NVIDIA, AMD]))
+def test_one_request_for_host_memory_connects_any_nodes(others, asking):
+    assert choose_transport([*others, asking._replace(transport="host")], has_other_nodes=True) == "host"
+
+
+@pytest.mark.parametrize(("other", "expected"), [(NVIDIA, "nccl"), (CPU, "host")])
+def test_gpus_of_a_single_node_keep_nccl(other, expected):
+    assert choose_transport([NVIDIA._replace(transport="host"), other], has_other_nodes=False) == expected
+
+
+@pytest.mark.parametrize(("other", "cause"), [(CPU, "desk has no GPU"), (AMD, "NVIDIA's GPUs with AMD's")])
+def test_nodes_that_nccl_cannot_connect_are_told_the_key(other, cause):
+    assert choose_transport([other, other], has_other_nodes=True) == "nccl"
+    with pytest.raises(SetupError, match=f"{cause}.*train.transport=host"):
+        choose_transport([NVIDIA, other], has_other_nodes=True)
+
+
+def test_macos_works_with_macos_but_not_with_linux():
+    mac = CPU._replace(is_macos=True)
+    require_compatible([mac, mac])
+    with pytest.raises(SetupError, match="rank 1 runs on macOS"):
+        require_compatible([CPU, mac])
+
+
+def test_rank_of_an_earlier_version_is_named():
+    with pytest.raises(SetupError, match="rank 1 runs another version"):
+        require_compatible([CPU, Greeting("cpu", "", "")])
+
+
+@given(st.lists(st.integers(1, 8), min_size=1, max_size=6))
+def test_every_rank_finds_its_node(node_sizes):
+    node_of_rank = [node for node, size in enumerate(node_sizes) for _ in range(size)]
+    greetings = [CPU._replace(local_world_size=node_sizes[node]) for node in node_of_rank]
+
+    for rank, node in enumerate(node_of_rank):
+        assert list(find_node(greetings, rank)) == [peer for peer, other in enumerate(node_of_rank) if other == node]
+
+
+def test_nccl_listens_on_loopback_when_nodes_exchange_through_host_memory(monkeypatch):
+    monkeypatch.setattr(rendezvous.network, "choose_interface", lambda *_, **__: "wg0")
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+
+    settings = rendezvous._network_settings(World(0, 2, 0, 1, torch.device("cuda"), transport="host"), None)
+    assert settings == {"GLOO_SOCKET_IFNAME": "wg0", "NCCL_SOCKET_IFNAME": rendezvous.network.LOOPBACK_INTERFACE}

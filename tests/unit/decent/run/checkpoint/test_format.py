@@ -1,0 +1,124 @@
+"""Checkpoint files in isolation: they are written atomically, and rejected if damaged or malicious."""
+
+from pathlib import Path
+
+import pytest
+import torch
+
+from config import Config
+from decent import Checkpoints, World
+from decent.run.checkpoint.format import (
+    DamagedCheckpoint,
+    list_checkpoints,
+    map_tensors,
+    read_index,
+    read_mean,
+    read_worker,
+    write_index,
+    write_worker,
+)
+
+METADATA = {"backend": "decentdp", "optimizer": "adamw", "model": {}}
+
+
+def write_checkpoint(directory, *states, step=5):
+    path = directory / f"step-{step:09d}"
+    workers = [write_worker(path, rank, state) for rank, state in enumerate(states)]
+    write_index(path, step, METADATA, workers, range(len(states)))
+    return path
+
+
+def test_checkpoint_round_trips_and_leaves_no_temporary_files(tmp_path):
+    state = {"model": {"w": torch.randn(3)}, "parts": [1, 2.5, "text", None]}
+    path = write_checkpoint(tmp_path, state, state)
+    saved = read_index(path)
+    assert (saved.step, saved.about, len(saved.workers)) == (5, METADATA, 2)
+    read = read_worker(saved, 1)
+    assert torch.equal(read["model"]["w"], state["model"]["w"])
+    assert read["parts"] == state["parts"]
+    assert list(tmp_path.iterdir()) == [path] == list_checkpoints(tmp_path)
+    assert sorted(file.name for file in path.iterdir()) == ["index.json", "worker-00000.pt", "worker-00001.pt"]
+
+
+def test_node_local_checkpoint_needs_only_the_files_of_its_workers(tmp_path):
+    directories = [tmp_path / node / "step-000000005" for node in "ab"]
+    states = [{"model": {"w": torch.full((2,), x)}} for x in (1.0, 3.0)]
+    workers = [write_worker(directory, rank, states[rank]) for rank, directory in enumerate(directories)]
+    with pytest.raises(OSError, match=r"worker-00001\.pt, which rank 1 wrote, is missing"):
+        write_index(directories[0], 5, METADATA, workers, here=[0, 1])
+    for rank, directory in enumerate(directories):
+        write_index(directory, 5, METADATA, workers, here=[rank])
+    a, b = map(read_index, directories)
+    assert a.id == b.id
+    assert [saved.find_workers() for saved in (a, b)] == [[0], [1]]
+    assert [read_mean(saved)["model"]["w"].tolist() for saved in (a, b)] == [[1, 1], [3, 3]]
+
+
+def test_checkpoints_are_listed_by_step(tmp_path):
+    run_dir = tmp_path / "run"
+    paths = [write_checkpoint(run_dir / "checkpoint", {"model": {}}, step=step) for step in (1000, 5, 20)]
+    (run_dir / "checkpoint/step-7").mkdir()
+    in_order = [paths[1], paths[2], paths[0]]
+    assert list_checkpoints(run_dir) == list_checkpoints(run_dir / "checkpoint") == in_order
+    assert list_checkpoints(paths[0]) == [paths[0]]
+    assert list_checkpoints(tmp_path) == list_checkpoints(tmp_path / "missing") == []
+
+
+def test_mean_is_over_floating_point_tensors_of_all_workers(tmp_path):
+    states = [{"w": torch.tensor([x, 2 * x]), "n": torch.tensor(i), "text": str(i)} for i, x in enumerate((1.0, 2.5))]
+    mean = read_mean(read_index(write_checkpoint(tmp_path, *states)))
+    assert mean["w"].tolist() == [1.75, 3.5]
+    assert mean["w"].dtype == torch.float32
+    assert (mean["n"].item(), mean["text"]) == (0, "0")
+
+
+@pytest.mark.parametrize("file", ["worker-00000.pt", "index.json"])
+@pytest.mark.parametrize("damage", ["truncated", "flipped", "missing"])
+def test_error_names_the_damaged_file(tmp_path, file, damage):
+    path = write_checkpoint(tmp_path, {"model": {"w": torch.randn(100)}}) / file
+    content = bytearray(path.read_bytes())
+    content[len(content) // 2] ^= 1
+    if damage == "missing":
+        path.unlink()
+    else:
+        path.write_bytes(content if damage == "flipped" else path.read_bytes()[:-10])
+    with pytest.raises(DamagedCheckpoint, match=f"{path}: "):
+        read_worker(read_index(path.parent), 0)
+
+
+def test_loading_a_checkpoint_runs_no_code(tmp_path):
+    path = write_checkpoint(tmp_path, {"parts": Path()})  # Unpickling a Path calls a constructor.
+    with pytest.raises(DamagedCheckpoint, match="holds objects that could run code"):
+        read_worker(read_index(path), 0)
+
+
+def test_checkpoint_of_another_format_is_refused(tmp_path):
+    path = write_checkpoint(tmp_path, {}) / "index.json"
+    path.write_text(path.read_text().replace('"format": 2', '"format": 3'))
+    with pytest.raises(DamagedCheckpoint, match="has format 3, but this program reads format 2"):
+        read_index(path.parent)
+
+
+def test_parameters_that_are_not_finite_are_not_saved(tmp_path):
+    with pytest.raises(ValueError, match="NaN or infinite"):
+        write_worker(tmp_path, 0, {"model": {"w": torch.tensor([1, float("inf")])}})
+
+
+def test_construction_touches_neither_files_nor_process_groups(tmp_path):
+    (tmp_path / ".step-000000005").mkdir()
+    world = World(rank=0, world_size=2, local_rank=0, local_world_size=2, device=torch.device("cpu"))
+    checkpoints = Checkpoints(tmp_path, world, None, {}, Config())  # without init_process_group
+    assert checkpoints.wait()  # nothing to wait for
+    assert [path.name for path in tmp_path.iterdir()] == [".step-000000005"]
+
+
+def test_ranks_may_have_logged_different_metrics():
+    """Their states are summed when the number of workers changes."""
+    first = {"weight": torch.ones(1), "means": {"loss": (1.0, 1), "only_here": (2.0, 1)}}
+    second = {"weight": torch.ones(1), "means": {"loss": (3.0, 1)}}
+    assert map_tensors(torch.add, first, second) == {**first, "weight": 2}
+
+
+def test_island_without_its_first_file_is_damaged(tmp_path):
+    with pytest.raises(DamagedCheckpoint, match="the file with the parameters of worker 0 is missing"):
+        read_mean(read_index(write_checkpoint(tmp_path, {"random": {}, "own": {"rows": 3}})))

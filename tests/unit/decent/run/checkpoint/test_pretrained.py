@@ -1,0 +1,184 @@
+"""decent/run/checkpoint/pretrained.py: every source gives the same model, and invalid files are refused."""
+
+import json
+import re
+import shutil
+from pathlib import Path
+from typing import Literal
+from unittest.mock import Mock
+
+import huggingface_hub
+import pytest
+import torch
+from safetensors.torch import save_file
+
+from config import Config, ModelConfig
+from decent.run.checkpoint.pretrained import load_first_weights_, open_model, require_sizes
+from model import GPT, to_hugging_face
+from scripts import export_hf
+from scripts.load_model import load_gpt
+from tests.support.checkpoints import assert_equal
+from tests.support.models import save_model
+
+CONFIG = {"model_type": "gpt2", "n_layer": 2, "n_head": 2, "n_embd": 8, "vocab_size": 50257, "n_positions": 16}
+
+# From version 2.16 on, torch does not safely load its legacy format.
+TOO_OLD = "saved before torch 1.6: if you trust" if torch.__version__ >= "2.16" else ""
+
+
+def fake_hub(monkeypatch, folder, cache):
+    """Serve a directory as someone/gpt2 on the Hub. Return a list that records each download."""
+    downloads = []
+
+    def download(name, allow_patterns, local_files_only=False):
+        wanted = [file for file in folder.iterdir() if any(map(file.match, allow_patterns))]
+        if not local_files_only:
+            downloads.append(name)
+            cache.mkdir(exist_ok=True)
+            for file in wanted:
+                shutil.copy(file, cache)
+        assert all((cache / file.name).exists() for file in wanted)
+        return cache
+
+    def list_files(name):
+        return [Mock(path=file.name, size=file.stat().st_size) for file in folder.iterdir()]
+
+    monkeypatch.setattr(huggingface_hub, "snapshot_download", download)
+    monkeypatch.setattr(huggingface_hub, "get_cached_repo_tree", list_files)
+    monkeypatch.setattr("huggingface_hub.constants.HF_HUB_CACHE", str(cache))
+    monkeypatch.setattr(huggingface_hub.HfApi, "model_info", Mock())
+    return downloads
+
+
+def write_transformers(state, folder, form):
+    """Write a model as older transformers did, with masks and lm_head. Shards get unrelated weights next to them."""
+    (folder / "config.json").write_text(json.dumps(CONFIG))
+    state = {name: p.contiguous() for name, p in to_hugging_face(state).items()}
+    state |= {"transformer.h.0.attn.bias": torch.ones(1, 1, 16, 16).tril().byte(), "lm_head.weight": torch.zeros(1)}
+    if form == "half":
+        torch.save({name: p.half() for name, p in state.items()}, folder / "pytorch_model.bin")
+    elif form == "before torch 1.6":
+        torch.save(state, folder / "pytorch_model.bin", _use_new_zipfile_serialization=False)
+    else:
+        stem, ending = form.split(".")
+        save = torch.save if ending == "bin" else save_file
+        for i in (1, 2):
+            save({name: state[name] for name in list(state)[i - 1 :: 2]}, folder / f"{stem}-0000{i}-of-00002.{ending}")
+        save({name: 0 * p for name, p in state.items()}, folder / f"{stem}_before.{ending}")
+
+
+@pytest.mark.parametrize("bias", [False, True])
+def test_checkpoint_of_nanogpt_gives_the_same_model(tmp_path, bias):
+    """The checkpoint comes from a compiled model, and includes the causal mask buffer."""
+    expected = save_model(tmp_path / "ours.pth", vocab_size=50257, bias=bias).state_dict()
+    state = {f"transformer.{name}": p for name, p in expected.items()}
+    state |= {"lm_head.weight": expected["wte.weight"], "transformer.h.0.attn.bias": torch.ones(1)}
+    args = {"n_layer": 2, "n_head": 2, "n_embd": 8, "block_size": 16, "vocab_size": 50257, "dropout": 0.0}
+    saved = {"model": {f"_orig_mod.{name}": p for name, p in state.items()}, "model_args": args, "iter_num": 9}
+    torch.save(saved, tmp_path / "ckpt.pt")
+    for source in (tmp_path, tmp_path / "ckpt.pt"):
+        assert_equal(load_gpt(str(source), "cpu")[0].state_dict(), expected)
+
+
+@pytest.mark.parametrize("form", ["half", "before torch 1.6", "pytorch_model.bin", "model.safetensors"])
+def test_folder_and_hub_give_the_same_model(tmp_path, monkeypatch, form):
+    """The hub is not asked again for a model that is in the cache."""
+    expected = save_model(tmp_path / "ours.pth", vocab_size=50257, bias=True).state_dict()
+    (folder := tmp_path / "hf").mkdir()
+    write_transformers(expected, folder, form)
+    if TOO_OLD and form == "before torch 1.6":
+        with pytest.raises(ValueError, match=TOO_OLD):
+            load_gpt(str(folder), "cpu")
+        return
+    downloads = fake_hub(monkeypatch, folder, tmp_path / "cache")
+    for source in (folder, min(folder.glob("*model*")), "someone/gpt2", "someone/gpt2"):
+        found = {**load_gpt(str(source), "cpu")[0].state_dict()}
+        assert_equal(found, {name: p.half().float() if form == "half" else p for name, p in expected.items()})
+    assert len(downloads) == (1 if form == "model.safetensors" else 2)
+
+
+def test_model_is_read_with_every_key_that_it_was_trained_with(tmp_path, monkeypatch, refusal):
+    """A user has added a key to [model]. Older files get its default."""
+
+    class Changed(ModelConfig):
+        own_key: Literal["gelu", "relu"] = "gelu"
+
+    save_model(tmp_path / "best_model.pth")
+    sizes = {"n_layers": 2, "n_heads": 2, "n_embd": 8}
+    saved = torch.load(tmp_path / "best_model.pth", weights_only=True)
+    saved["model_config"]["own_key"] = "relu"
+    torch.save(saved, tmp_path / "new.pth")
+    assert "trained with {'own_key': 'relu'} in [model], which" in refusal(export_hf.main, tmp_path / "new.pth", "a")
+    monkeypatch.setattr("scripts.load_model.ModelConfig", Changed)
+    saved["model_config"]["own_key"] = "silu"
+    torch.save(saved, tmp_path / "newer.pth")
+    assert "trained with {'own_key': 'silu'} in" in refusal(export_hf.main, tmp_path / "newer.pth", "a")
+    for name, value in (("best_model.pth", "gelu"), ("new.pth", "relu")):
+        assert load_gpt(str(tmp_path / name))[0].cfg.model_dump()["own_key"] == value
+        cfg = Mock(model=Changed.model_validate({**sizes, "own_key": value}), train=Mock(context_length=16))
+        require_sizes(name, open_model(tmp_path / name)[0], cfg)
+    with pytest.raises(ValueError, match=r'new.pth needs model.own_key = "relu"; this run has null'):
+        require_sizes("new.pth", open_model(tmp_path / name)[0], Mock(model=ModelConfig(**sizes), train=cfg.train))
+
+
+@pytest.mark.parametrize(
+    ("files", "message"),
+    [
+        ({}, "contains neither best_model.pth nor config.json and model.safetensors; write these with save_pretrained"),
+        ({"adapter_config.json": b"{}"}, "for a PEFT adapter call merge_and_unload first"),
+        (
+            {"pytorch_model.bin": b"version https://git-lfs.github.com/spec/v1"},
+            "a Git LFS pointer, not the file itself; run `git lfs pull`",
+        ),
+        ({"pytorch_model.bin": {"code": Path()}}, "objects other than tensors, which could run code"),
+        ({"model.safetensors": b"weights"}, "(SafetensorError: "),
+        ({"best_model.pth": b""}, TOO_OLD or "(EOFError"),
+        ({"best_model.pth": b"\x80\x02."}, TOO_OLD or "(IndexError"),  # a pickle of nothing
+        ({"best_model.pth": {"model": {}}}, "(it has no parameter wte.weight; the weights must have the names"),
+        ({"activation_function": "relu"}, "(activation_function = relu, but GPT-2 has gelu_new)"),
+        ({"vocab_size": 65537}, "(vocab_size = 65537, but token ids are stored in 16 bits: at most 65536)"),
+    ],
+)
+def test_invalid_model_is_refused_with_the_reason(tmp_path, files, message):
+    changes = {key: value for key, value in files.items() if "." not in key}
+    (tmp_path / "config.json").write_text(json.dumps(CONFIG | changes))
+    for name, content in (files if not changes else {"model.safetensors": b""}).items():
+        if isinstance(content, dict):
+            torch.save(content, tmp_path / name)
+        else:
+            (tmp_path / name).write_bytes(content)
+    with pytest.raises(ValueError, match=rf"^{tmp_path}\S*: cannot be read as GPT-2 .*{re.escape(message)}"):
+        load_gpt(str(tmp_path))
+
+
+def test_error_for_a_damaged_cached_model_names_the_blob(tmp_path):
+    snapshot = tmp_path / "models--someone--gpt2/snapshots/abc"
+    snapshot.mkdir(parents=True)
+    (snapshot / "config.json").write_text(json.dumps(CONFIG))
+    (tmp_path / "blob").write_bytes(b"damaged")
+    (snapshot / "model.safetensors").symlink_to(tmp_path / "blob")
+    with pytest.raises(ValueError, match=f"to download the model again, remove .*{tmp_path}/blob$"):
+        open_model(snapshot)
+
+
+def test_shorter_context_uses_the_first_position_embeddings(tmp_path):
+    expected = save_model(tmp_path / "best_model.pth").state_dict()
+
+    def tuned(context_length):
+        tables = {"model": {"n_layers": 2, "n_heads": 2, "n_embd": 8}, "train": {"context_length": context_length}}
+        cfg = Config.model_validate({"init_from": str(tmp_path), **tables})
+        gpt = GPT(cfg.model, context_length)
+        load_first_weights_(gpt, cfg, Mock())
+        return gpt.state_dict()
+
+    expected["wpe.weight"] = expected["wpe.weight"][:5]
+    assert all(torch.equal(p, expected[name]) for name, p in tuned(5).items())
+    with pytest.raises(ValueError, match=r"needs train\.context_length = 16; this run has 17"):
+        tuned(17)
+
+
+def test_unreachable_hub_gives_a_one_line_error(monkeypatch):
+    monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
+    with pytest.raises(ValueError, match=r"^someone/gpt2: not found locally, .*; pass a run directory") as caught:
+        load_gpt("someone/gpt2")
+    assert "\n" not in str(caught.value)

@@ -1,0 +1,53 @@
+"""Which checkpoints stay, and which one a run resumes from."""
+
+from functools import reduce
+
+from hypothesis import given
+from hypothesis import strategies as st
+
+from decent.run.checkpoint.resume import Sighting, sort_by_progress
+from decent.run.checkpoint.retention import Candidate, select_obsolete
+
+
+@given(st.lists(st.sampled_from(["scheduled", "timer", "emergency"])), st.booleans(), st.integers(1, 5))
+def test_only_scheduled_checkpoints_push_out_scheduled_ones(kinds, last_is_scheduled, n_keep):
+    kinds = [*kinds, "scheduled" if last_is_scheduled else "timer"]
+    candidates = [Candidate(str(i), kind == "scheduled", kind == "emergency") for i, kind in enumerate(kinds)]
+    obsolete = select_obsolete(candidates, n_keep)
+    kept = [candidate for candidate in candidates if candidate.name not in obsolete]
+
+    scheduled = [candidate for candidate in candidates if candidate.is_scheduled]
+    assert [candidate for candidate in kept if candidate.is_scheduled] == scheduled[-n_keep:]
+    assert kept[-1] == candidates[-1]
+    assert not any(candidate.is_emergency for candidate in kept)
+    assert min(n_keep, len(kinds) - kinds.count("emergency")) <= len(kept) <= n_keep + 1
+
+
+@given(st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1), st.integers(0, 20), st.integers(1, 5))
+def test_explosion_removes_no_earlier_checkpoint_and_permanent_ones_stay(kinds, n_exploded, n_keep):
+    def save(on_disk, candidate):
+        obsolete = select_obsolete([*on_disk, candidate], n_keep)
+        return [kept for kept in [*on_disk, candidate] if kept.name not in obsolete]
+
+    sound = [Candidate(str(i), scheduled, is_permanent=permanent) for i, (scheduled, permanent) in enumerate(kinds)]
+    before = reduce(save, sound, [])
+    assert {candidate for candidate in sound if candidate.is_permanent} <= set(before)
+
+    exploded = [Candidate(f"exploded {i}", True, loss_is_elevated=True) for i in range(n_exploded)]
+    after = reduce(save, exploded, before)
+    assert after == before + exploded[-n_keep:]
+
+    recovered = [Candidate(f"recovered {i}", True) for i in range(n_keep)]
+    assert [candidate for candidate in reduce(save, recovered, after) if not candidate.is_permanent] == recovered
+
+
+def test_emergency_checkpoint_must_be_ahead_by_more_than_its_lag():
+    def best(emergency_step, states_by_disk):
+        complete = [Sighting("step-100", 100, states, 10) for states in states_by_disk]
+        return sort_by_progress([*complete, Sighting(f"step-{emergency_step}-left", emergency_step, (0,), 10)])[-1]
+
+    assert best(110, [(0, 1)]) == best(110, [(0,), (1,)]) == "step-100"
+    assert best(111, [(0, 1)]) == "step-111-left"
+
+    # If only one state of the complete checkpoint is left, it is no better than the emergency checkpoint's.
+    assert best(101, [(0,)]) == "step-101-left"
