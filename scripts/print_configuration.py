@@ -12,7 +12,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
-from config import BACKENDS, Config, Section
+from config import BACKENDS, Config, KeyFacts, Section
 
 HEAD = """# Configuration
 
@@ -37,7 +37,6 @@ In `log_dir`, `data_dir`, `checkpoint` and `init_from`, a leading `~` is expande
 
 The tables below are generated from `config.py` by `python scripts/print_configuration.py`."""
 
-GOSSIP_KEYS = ("topology", "average_moments_every")  # Backends that do not gossip ignore these.
 BOUND_SIGNS = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
 LARGE_BOUNDS = {10**18: "10^18", 2**63: "2^63"}
 
@@ -55,7 +54,7 @@ def tables(section: Section, name: str = "") -> Iterator[str]:
             continue
         shown_default = "unset" if default is None else f"`{json.dumps(default)}`"
         row = f"| `{key}` | {values(schema)} | {shown_default} | {schema['description']} |"
-        rows_by_heading.setdefault(heading + _backend_note(key), []).append(row)
+        rows_by_heading.setdefault(heading + _backend_note(key, section.key_facts()[key]), []).append(row)
 
     for title, rows in rows_by_heading.items():
         yield from ["", f"## {title}", "", "| Key | Values | Default | Description |", "|---|---|---|---|", *rows]
@@ -63,12 +62,12 @@ def tables(section: Section, name: str = "") -> Iterator[str]:
         yield from tables(table, f"{name}.{key}" if name else key)
 
 
-def _backend_note(key: str) -> str:
+def _backend_note(key: str, key_facts: KeyFacts) -> str:
     """Return the suffix of the heading for a key that only some backends use, or else an empty string."""
     backends = [
         f'"{backend}"'
         for backend, facts in BACKENDS.items()
-        if key in facts.keys or (facts.gossips and key in GOSSIP_KEYS)
+        if key in facts.keys or (facts.gossips and key_facts.needs_gossip)
     ]
     return f", with `backend = {' or '.join(backends)}` only" if backends else ""
 

@@ -3,13 +3,16 @@
 import re
 from dataclasses import replace
 
+import numpy as np
 import pytest
+import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent.run.checkpoint.pretrained import open_model
 from decent.run.hardware.load_balance import divide
-from tests.support.checkpoints import rewind, run_in
-from tests.support.launcher import timeless
+from tests.support.checkpoints import rewind, run_in, saved_states
+from tests.support.launcher import STILL, timeless
 from tests.unit.decent.run.test_directory import WORLD
 
 SLOW_RANK_1 = """
@@ -82,3 +85,33 @@ def test_shares_are_measured_again_on_other_hardware(launcher, tmp_path):
     before, after = (int(share) for share in re.findall(r"all ranks: (\d+), ", "".join(resumed.log)))
     assert before > 4 > after
     assert any("Resumed from" in line for line in resumed.log)
+
+
+def test_every_worker_keeps_a_sequence_when_a_run_resumes_with_a_smaller_batch(launcher, tmp_path):
+    very_slow = SLOW_RANK_1.replace("(3 if", "(20 if").replace("5e-3", "1e-3")
+    run_in(tmp_path, launcher, "train.shares=auto", "train.n_steps=3", n=2, first=very_slow, code=0)
+    resumed = run_in(tmp_path, launcher, "train.shares=auto", "train.global_batch_size=4", n=2, code=0)
+    assert re.findall(r"all ranks: (\d+), (\d+)", "".join(resumed.log)) == [("7", "1"), ("3", "1")]
+
+
+@pytest.mark.parametrize("options", ["train.gossip_every=4", "train.backend=diloco train.outer_every=7"])
+def test_evaluation_checkpoint_and_resume_all_use_the_weighted_mean(launcher, tmp_path, options):
+    options = (*options.split(), "train.lr_schedule.name=constant", "log.eval_interval=12")
+    run = run_in(tmp_path, launcher, *options, "train.shares=[7,1]", n=2, code=0)
+    fast, slow = (state["model"] for state in saved_states(run))
+    by_hand = {name: (7 * fast[name] + slow[name]) / 8 for name in fast}
+    assert (fast["wte.weight"] - slow["wte.weight"]).abs().max() > 1e-2
+
+    _, read_weights = open_model(run.dir / "checkpoint")
+    torch.testing.assert_close(read_weights(), by_hand)
+    torch.testing.assert_close(dict(torch.load(run.dir / "best_model.pth", weights_only=True)["model"]), by_hand)
+
+    # With other shares, the workers start from the mean, although their number is the same.
+    resumed = run_in(tmp_path, launcher, *options, "train.shares=[1,1]", "train.n_steps=13", *STILL, n=2, code=0)
+    for state in saved_states(resumed):
+        torch.testing.assert_close(dict(state["model"]), by_hand)
+
+
+def test_ddp_gives_every_sequence_the_same_weight(launcher):
+    unequal = launcher.run("train.backend=pytorchddp", "train.shares=[7,1]", n=2, code=0)
+    np.testing.assert_allclose(unequal.losses, launcher.compare_with("train.backend=pytorchddp").losses, rtol=1e-4)

@@ -12,7 +12,7 @@ from torch import nn
 
 import config
 from config import OPTIMIZERS, OptimConfig
-from decent.run.checkpoint.format import map_tensors
+from decent.run.checkpoint.storage import map_tensors
 from optim import AccumAdamW, PlainOptimizer, build_optimizer, find_optimizer
 from tests.support.launcher import ROOT
 

@@ -1,0 +1,50 @@
+"""What the rest of the program needs to know about each codec. This file does not import torch."""
+
+from typing import NamedTuple
+
+from decent.topology import SIGN_GROUP
+
+
+class CodecFacts(NamedTuple):
+    """An entry of CODECS. Memory is in copies of the float32 values concerned.
+
+    Attributes:
+        bytes_per_value: The size of a value in a message. int8's scales add less than 2%, and are not counted.
+        buffer_copies: The memory that an exchange allocates for its whole fragment.
+        in_flight_copies: The memory that it allocates for the chunks in flight.
+        state_copies: The memory of what it remembers of earlier exchanges. For int1, this is per round and island.
+        fragment_factor: It splits the parameters into this many times gossip_every fragments.
+        is_modular: Whether it sends values modulo a range, which works only on some topologies.
+    """
+
+    bytes_per_value: float
+    buffer_copies: float
+    in_flight_copies: float
+    state_copies: float = 0.0
+    fragment_factor: int = 1
+    is_modular: bool = False
+
+    @property
+    def is_stateful(self) -> bool:
+        return self.state_copies > 0
+
+    @property
+    def bytes_per_parameter(self) -> float:
+        """The traffic of an exchange with gossip_every = 1."""
+        return self.bytes_per_value / self.fragment_factor
+
+
+_INT8 = CodecFacts(bytes_per_value=1, buffer_copies=0, in_flight_copies=0.7, state_copies=1, is_modular=True)
+_INT1 = CodecFacts(bytes_per_value=1 / 8 + 2 / SIGN_GROUP, buffer_copies=1.5, in_flight_copies=0.5, state_copies=0.5)
+
+# The values of comm_dtype.
+CODECS = {
+    "float32": CodecFacts(bytes_per_value=4, buffer_copies=1, in_flight_copies=0),
+    "bfloat16": CodecFacts(bytes_per_value=2, buffer_copies=1, in_flight_copies=1.3),
+    "int8": _INT8,
+    # True 4-bit values would need coarser scales, and reach a higher loss than int8 in twice as many fragments.
+    "int4": _INT8._replace(fragment_factor=2),
+    "int1": _INT1,
+    # It chooses between int8 and int1, so it may need the traffic of the one, or the memory of the other.
+    "auto": _INT1._replace(bytes_per_value=_INT8.bytes_per_value),
+}
