@@ -5,7 +5,7 @@ from torch._dynamo import lookup_backend
 
 from config import ModelConfig
 from decent import AllReduceDP
-from decent.replica.base import flatten_parameters
+from decent.replica.flat import flatten_parameters
 from model import GPT
 from tests.multirank.workers import in_workers
 

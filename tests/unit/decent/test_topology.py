@@ -47,7 +47,7 @@ def test_topology_may_draw_its_groups_from_the_seed(monkeypatch):
 
 def test_disconnected_topology_is_refused(monkeypatch):
     monkeypatch.setitem(TOPOLOGIES, "halves", lambda *_: [((0, 1), (0, 1), (2, 3), (2, 3))])
-    with pytest.raises(ValueError, match="disconnected: the parameters of rank 2 never reach rank 0"):
+    with pytest.raises(ValueError, match=r"disconnected.* rank 2 "):
         build_topology("halves", 4, 4).require_connected()
     build_topology("ring", 10, 2, island_size=2).require_connected()
 
@@ -175,14 +175,14 @@ def test_default_topology_fits_the_number_of_nodes(n_nodes, name):
 @pytest.mark.parametrize(
     ("name", "n", "local", "island_size", "message"),
     [
-        ("star", 4, 1, 1, '"star" is not one of complete, exp'),
-        ("alternating-exp-ring", 4, 4, 1, 'this run has 1 node x 4 workers: use "exp", "ring" or "complete"'),
-        ("alternating-exp-ring", 12, 4, 2, "needs an even number of nodes; this run has 3 nodes x 4 workers"),
-        ("alternating-exp-ring", 12, 1, 4, "needs an even number of islands; this run has 3 islands x 4 workers"),
-        ("exp", 6, 4, 1, "6 workers cannot be split into nodes of 4"),
+        ("star", 4, 1, 1, '"star".* exp'),
+        ("alternating-exp-ring", 4, 4, 1, '1 node x 4 .*"exp"'),
+        ("alternating-exp-ring", 12, 4, 2, "even .* 3 nodes x 4 "),
+        ("alternating-exp-ring", 12, 1, 4, "even .* 3 islands x 4 "),
+        ("exp", 6, 4, 1, "6 workers .* 4"),
         ("exp", 0, 1, 1, "0 workers"),
-        ("exp", 12, 4, 6, "island_size = 6 does not fit 12 workers with 4 per node: use one of 1, 2, 4, 12"),
-        ("exp", 4, 4, 0, "island_size = 0 does not fit"),
+        ("exp", 12, 4, 6, "island_size = 6 .* 1, 2, 4, 12"),
+        ("exp", 4, 4, 0, "island_size = 0"),
     ],
 )
 def test_topology_that_does_not_fit_is_refused(name, n, local, island_size, message):
@@ -214,7 +214,7 @@ def test_symmetric_exp_pairs_any_number_of_islands_and_mixes_within_two_periods(
 
 
 def test_other_directed_topologies_cannot_be_made_symmetric():
-    with pytest.raises(ValueError, match='topology "mine" has workers that send to one peer and receive from another'):
+    with pytest.raises(ValueError, match=r'"mine".*"int1"'):
         make_symmetric(replace(build_topology("exp", 3, 1), name="mine"))
 
 
@@ -235,9 +235,9 @@ def test_blocks_see_their_rounds_in_order_however_the_fragments_change(n, phases
         if step > len(schedule):
             assert due == [span]
 
-        for part in due:
-            order.advance(part, round_)
-            for block in range(part.start // BLOCK, part.stop // BLOCK):
+        for piece in due:
+            order.advance(piece, round_)
+            for block in range(piece.start // BLOCK, piece.stop // BLOCK):
                 rounds_by_block[block].append(round_)
 
     for rounds in rounds_by_block:

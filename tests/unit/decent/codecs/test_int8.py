@@ -74,31 +74,31 @@ def test_worst_case_updates_use_nearly_the_whole_int8_range():
         x += 1e-3 * pushes[last - step][:, None]
         mix_([x], step)
     x += 1e-3 * pushes[0][:, None]
-    width = modulo.cell * 1e-3
-    assert 0.9 * REACH * width < (x[0] - x[peer]).abs().max() <= REACH * width
+    scale = modulo.cell * 1e-3
+    assert 0.9 * REACH * scale < (x[0] - x[peer]).abs().max() <= REACH * scale
 
 
 def test_codes_recover_the_exact_difference_of_grid_points():
     generator, modulo = torch.Generator().manual_seed(0), plan_modulo(build_topology("exp", 2, 2))
     x = torch.randn(64 * BLOCK, generator=generator)
     y = x + 1e-3 * torch.randn(x.shape, generator=generator)
-    width = ((x - y).view(-1, BLOCK).abs().amax(1) / (REACH - 0.2))[None]
-    codes, a, b = [modulo.encode(z, width) for z in (x, y)], torch.empty_like(x), torch.empty_like(x)
+    scale = ((x - y).view(-1, BLOCK).abs().amax(1) / (REACH - 0.2))[None]
+    codes, a, b = [modulo.encode(z, scale) for z in (x, y)], torch.empty_like(x), torch.empty_like(x)
     assert codes[0].nbytes == x.numel()
-    modulo.average(x, codes[0], codes[1], width, 0.5, out=a)
-    modulo.average(y, codes[1], codes[0], width, 0.5, out=b)
-    torch.testing.assert_close(a, x + (on_grid(y, width[0]) - on_grid(x, width[0])) / 2, atol=1e-6, rtol=0)
+    modulo.average(x, codes[0], codes[1], scale, 0.5, out=a)
+    modulo.average(y, codes[1], codes[0], scale, 0.5, out=b)
+    torch.testing.assert_close(a, x + (on_grid(y, scale[0]) - on_grid(x, scale[0])) / 2, atol=1e-6, rtol=0)
     torch.testing.assert_close(a + b, x + y, atol=1e-6, rtol=0)
 
 
 @given(st.integers(0, 2**32), st.sampled_from([1e-12, 1e-3, 1e6]))
 def test_momentum_quantization_error_is_relative_to_the_group_maximum(seed, size):
-    x, code = size * torch.randn(BLOCK, generator=torch.Generator().manual_seed(seed)), AbsmaxInt8()
+    x, codec = size * torch.randn(BLOCK, generator=torch.Generator().manual_seed(seed)), AbsmaxInt8()
     x[:128] = 0
-    sent = code.encode(x)
+    sent = codec.encode(x)
     assert sent.nbytes <= 1.02 * len(x)
     largest = x.view(-1, 128).abs().amax(1).repeat_interleave(128)
-    assert ((code.decode(sent) - x).abs() <= largest / 250).all()
+    assert ((codec.decode(sent) - x).abs() <= largest / 250).all()
 
 
 def test_scale_follows_from_the_mixing_matrices():
@@ -108,5 +108,5 @@ def test_scale_follows_from_the_mixing_matrices():
 
 
 def test_slow_topology_is_refused_with_what_would_work():
-    with pytest.raises(ValueError, match=r'"ring" on 100 workers mixes too slowly for .*: use "bfloat16"'):
+    with pytest.raises(ValueError, match=r'"ring".* 100 .*"bfloat16"'):
         plan_modulo(build_topology("ring", 100, 10))

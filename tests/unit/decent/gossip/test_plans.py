@@ -24,17 +24,17 @@ def test_collectives_are_listed_in_order_and_pairs_need_none():
 
 
 @given(st.integers(1, 40), st.integers(1, 9))
-def test_fragments_cover_a_buffer_once(n_blocks, n_parts):
+def test_fragments_cover_a_buffer_once(n_blocks, n_fragments):
     topology, found = build_topology("alternating-exp-ring", 4, 2), np.zeros(2 * n_blocks * BLOCK)
-    for part in range(n_parts):
-        place = topology.slice_of(part, n_parts, len(found))
-        assert (place.stop - place.start) % (2 * BLOCK) == 0  # a node's two workers divide it
-        found[place] += 1
+    for fragment in range(n_fragments):
+        span = topology.slice_of(fragment, n_fragments, len(found))
+        assert (span.stop - span.start) % (2 * BLOCK) == 0  # a node's two workers divide it
+        found[span] += 1
     assert (found == 1).all()
 
 
 @given(st.integers(1, 24), st.integers(0, 1000))
-def test_a_fragment_advances_one_round_each_time_it_is_sent(n_parts, step):
-    part, round_ = choose_part(step, n_parts)
-    assert choose_part(step + n_parts, n_parts) == (part, round_ + 1)  # The int8 proof relies on this.
-    assert {choose_part(step + i, n_parts)[0] for i in range(n_parts)} == {*range(n_parts)}
+def test_a_fragment_advances_one_round_each_time_it_is_sent(n_fragments, step):
+    fragment, round_ = choose_part(step, n_fragments)
+    assert choose_part(step + n_fragments, n_fragments) == (fragment, round_ + 1)  # The int8 proof relies on this.
+    assert {choose_part(step + i, n_fragments)[0] for i in range(n_fragments)} == {*range(n_fragments)}

@@ -1,0 +1,118 @@
+"""Unusual uses of the wrappers that earlier versions allowed, and that must keep working."""
+
+import warnings
+
+import numpy as np
+import torch
+import torch.distributed as dist
+from torch import nn
+from torch.nn.parallel import DistributedDataParallel
+
+from decent import AllReduceDP, DecentDP, DiLoCo
+from tests.multirank.own_loop import WRAPPERS, equal, loss_of, net, train, values_of, warns_once
+from tests.multirank.workers import in_workers
+
+
+def sgd(model):
+    return torch.optim.SGD(model.parameters(), lr=0.1)
+
+
+def trained(model):
+    train(model, sgd(model), range(5))
+    return values_of(model)
+
+
+@in_workers(4)
+def test_ddp_over_a_node_equals_averaging_its_gradients_by_hand():
+    node, _ = dist.new_subgroups(2)
+
+    def average_over_node(gradient):
+        mean = gradient / 2
+        dist.all_reduce(mean, group=node)
+        return mean
+
+    for name in ("gossip", "DiLoCo"):
+        by_hand = WRAPPERS[name](net())
+        for p in by_hand.parameters():
+            p.register_hook(average_over_node)
+
+        with warnings.catch_warnings(action="error"):
+            nested = WRAPPERS[name](DistributedDataParallel(net(), process_group=node))
+        assert equal(trained(nested), trained(by_hand)), name
+
+        with warns_once("DistributedDataParallel"):
+            WRAPPERS[name](DistributedDataParallel(net()))
+
+
+@in_workers(2)
+def test_diloco_has_the_attributes_that_it_inherited_from_gossip():
+    model = DiLoCo(net(), every=2, shares=(1, 3))
+    assert (model.gossip_every, model.topology.name, model.topology.weight_of(1)) == (2, "complete", 1.5)
+    model.weigh((3, 1))
+    assert model.topology.shares == (3, 1)
+
+    momentum = torch.full((8,), float(dist.get_rank()))
+    model.average_also(lambda: [momentum], 1, exact=False)
+    assert equal(trained(model), trained(DiLoCo(net(), every=2, shares=(3, 1))))
+    assert (momentum == dist.get_rank()).all()
+
+
+@in_workers(2)
+def test_counts_may_be_whole_floats():
+    for number in (float, np.float32, np.int64):
+        assert equal(trained(DiLoCo(net(), number(2))), trained(DiLoCo(net(), 2)))
+
+        counts = {"local_world_size": 1, "gossip_every": 2, "island_size": 1}
+        model = DecentDP(net(), **{name: number(count) for name, count in counts.items()})
+        assert equal(trained(model), trained(DecentDP(net(), **counts)))
+
+
+@in_workers(2)
+def test_codec_that_a_backend_lacks_gets_a_warning_and_the_nearest_one():
+    with warns_once("bfloat16"):
+        diloco = DiLoCo(net(), every=2, comm_dtype=torch.bfloat16)
+    assert equal(trained(diloco), trained(DiLoCo(net(), every=2)))
+
+    with warns_once("int8"):
+        models = [AllReduceDP(net(), torch.device("cpu"), comm_dtype=dtype) for dtype in (torch.int8, torch.float16)]
+    for model in models:
+        loss_of(model, step=0).backward()
+    assert equal(*([p.grad for p in model.parameters()] for model in models))
+
+
+@in_workers(2)
+def test_module_may_be_wholly_frozen_until_after_wrapping():
+    for name, wrap in WRAPPERS.items():
+        frozen = net().requires_grad_(False)
+        frozen.table = nn.Parameter(torch.arange(3), requires_grad=False)
+        model = wrap(frozen)
+        model.module[1:].requires_grad_()
+
+        reference = wrap(net())
+        reference.module[0].requires_grad_(False)
+
+        table, *values = trained(model)
+        assert equal(values, trained(reference)), name
+        assert table.tolist() == [0, 1, 2]
+
+
+@in_workers(2)
+def test_occasional_gossip_gets_one_warning_and_averages():
+    for n_local_steps, begins_with_mix in ((5, False), (150, True)):
+        model = DecentDP(nn.Linear(1, 1, bias=False))
+        expected = model.module.weight.item()
+        optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
+        if begins_with_mix:
+            model.mix()
+
+        with warns_once("without an exchange"):
+            for _ in range(3):
+                for _ in range(n_local_steps):
+                    optimizer.zero_grad()
+                    model(torch.tensor([1.0 + 2 * dist.get_rank()])).backward()  # The mean gradient is 2.
+                    optimizer.step()
+                model.exchange()
+                model.mix()
+
+                expected -= n_local_steps * 0.01 * 2
+                assert abs(model.module.weight.item() - expected) < 1e-3
