@@ -1,4 +1,8 @@
-"""Optimizers and the learning rate schedule. This package depends on neither the model nor distributed training."""
+"""The optimizers, and the learning-rate schedule. They depend on neither the model nor distributed training.
+
+Start reading with factory.py, which builds the optimizer that a configuration names: accum_adamw.py, muon.py or one of
+torch's. base.py has the base class of our own, and schedule.py the learning rate of each step.
+"""
 
 from .accum_adamw import AccumAdamW
 from .base import PlainOptimizer

@@ -1,4 +1,4 @@
-"""What the rest of the program needs to know about each codec. This file does not import torch."""
+"""The facts about each codec that the rest of the program needs. This file does not import torch."""
 
 from typing import NamedTuple
 

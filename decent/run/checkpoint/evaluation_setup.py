@@ -1,4 +1,4 @@
-"""What an evaluation measures: which data, and how many sequences. Losses are comparable only within one setup.
+"""The setup of an evaluation: which data, and how many sequences. Losses are comparable only within one setup.
 
 Checkpoints and best_model.pth store the setup. A key that starts with "train" or "val" is about that split alone.
 """
