@@ -5,7 +5,7 @@ from functools import reduce
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.run.checkpoint.resume import Sighting, sort_by_progress
+from decent.run.checkpoint.resume import LocalPart, sort_by_progress
 from decent.run.checkpoint.retention import Candidate, select_obsolete
 
 
@@ -43,8 +43,8 @@ def test_explosion_removes_no_earlier_checkpoint_and_permanent_ones_stay(kinds, 
 
 def test_emergency_checkpoint_must_be_ahead_by_more_than_its_lag():
     def best(emergency_step, states_by_disk):
-        complete = [Sighting("step-100", 100, states, 10) for states in states_by_disk]
-        return sort_by_progress([*complete, Sighting(f"step-{emergency_step}-left", emergency_step, (0,), 10)])[-1]
+        complete = [LocalPart("step-100", 100, states, 10) for states in states_by_disk]
+        return sort_by_progress([*complete, LocalPart(f"step-{emergency_step}-left", emergency_step, (0,), 10)])[-1]
 
     assert best(110, [(0, 1)]) == best(110, [(0,), (1,)]) == "step-100"
     assert best(111, [(0, 1)]) == "step-111-left"
