@@ -1,7 +1,7 @@
 """Launches the workers of many short runs in a lab without importing torch again for each run.
 
 Importing torch takes longer than a block of `netlab.py compare`. So each node runs one server that imports it once
-and forks the workers of every run, with the environment variables that torchrun would set.
+and forks the workers of every run.
 
     netlab.py  --- a Job, as a line of JSON --->  server on each node  --- fork --->  workers
                <-- 0, or a worker's exit code --
@@ -11,18 +11,18 @@ import gc
 import json
 import multiprocessing
 import os
-import runpy
 import sys
-from collections.abc import Generator, Sequence
+from collections.abc import Generator
 from contextlib import contextmanager
+from functools import partial
 from importlib import import_module
-from multiprocessing.process import BaseProcess
 from pathlib import Path
 from select import select
 from subprocess import PIPE, Popen
 from typing import NamedTuple
 
 from scripts.lab.network import Lab, node_environment
+from scripts.lab.workers import STORE_TIMEOUT, Layout, run_module, wait_for_workers, workers_of
 
 ROOT = Path(__file__).resolve().parents[2]
 STORE_HOST = "node0"
@@ -93,7 +93,7 @@ def start_fork_servers(lab: Lab, workers_per_node: int) -> Generator[ForkServers
 
 def serve() -> None:
     """Run the jobs that arrive on stdin, and reply to each on stdout."""
-    from torch.distributed import TCPStore  # The client side of this module does not need torch.
+    from decent.ranks.store import host_store  # The client side of this module does not need torch.
 
     for module in PRELOADED_MODULES:
         import_module(module)
@@ -102,53 +102,26 @@ def serve() -> None:
     fork = multiprocessing.get_context("fork")
     for line in sys.stdin:
         job = Job(*json.loads(line))
+        layout = Layout(job.n_nodes * job.workers_per_node, job.workers_per_node, STORE_HOST, job.store_port)
+        first_rank = job.node_rank * job.workers_per_node
+        ranks = range(first_rank, first_rank + job.workers_per_node)
 
         # As under torchrun, the store outlives the workers of all nodes: it stays until the next job arrives. It runs
         # a thread, so the old store is closed before the fork and the new one is opened after it.
         _store = None
-        workers = [fork.Process(target=_run_worker, args=(job, i)) for i in range(job.workers_per_node)]
-        for worker in workers:
-            worker.start()
-        if job.node_rank == 0:
-            _store = TCPStore(STORE_HOST, job.store_port, is_master=True, wait_for_workers=False)
+        with workers_of(layout, ranks, partial(_run_job, job), fork) as workers:
+            if job.node_rank == 0:
+                _store = host_store(STORE_HOST, job.store_port, STORE_TIMEOUT)
+            exit_code = wait_for_workers(workers, interrupt_fd=sys.stdin.fileno())
 
-        exit_code = _wait_for(workers)
-        for worker in workers:
-            worker.kill()
+        if exit_code is None:  # No job arrives during another one, so the client has closed the pipe.
+            return
         print(exit_code, flush=True)
 
 
-def _wait_for(workers: Sequence[BaseProcess]) -> int:
-    """Return 0 when all workers have succeeded, or the exit code of the first one that fails."""
-    running = {worker.sentinel: worker for worker in workers}
-    while running:
-        ready, _, _ = select([sys.stdin.fileno(), *running], [], [])
-        if sys.stdin.fileno() in ready:
-            return 1  # No job arrives during another one, so the client has closed the pipe.
-
-        for sentinel in ready:
-            worker = running.pop(sentinel)
-            worker.join()
-            if worker.exitcode:
-                return worker.exitcode
-    return 0
-
-
-def _run_worker(job: Job, local_rank: int) -> None:
-    """Run the job's module in a forked process, with the environment that torchrun would set."""
-    os.environ.update(
-        RANK=str(job.node_rank * job.workers_per_node + local_rank),
-        WORLD_SIZE=str(job.n_nodes * job.workers_per_node),
-        LOCAL_RANK=str(local_rank),
-        LOCAL_WORLD_SIZE=str(job.workers_per_node),
-        MASTER_ADDR=STORE_HOST,
-        MASTER_PORT=str(job.store_port),
-        TORCHELASTIC_USE_AGENT_STORE="True",
-        TORCHELASTIC_RESTART_COUNT="0",
-    )
+def _run_job(job: Job) -> None:
     os.dup2(sys.stderr.fileno(), sys.stdout.fileno())  # The server's stdout is reserved for its replies.
-    sys.argv[1:] = job.arguments
-    runpy.run_module(job.module, run_name="__main__", alter_sys=True)
+    run_module(job.module, job.arguments)
 
 
 if __name__ == "__main__":

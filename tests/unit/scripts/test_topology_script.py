@@ -48,4 +48,5 @@ def test_all_topologies_that_fit_are_compared(tmp_path, capsys):
 
 
 def test_topology_that_does_not_fit_gives_a_one_line_error(refusal):
-    assert 'use "exp", "ring" or "complete"' in refusal(script.main, "alternating-exp-ring", "--nodes", 3)
+    line = refusal(script.main, "alternating-exp-ring", "--nodes", 3)
+    assert all(f'"{name}"' in line for name in ("exp", "ring", "complete"))

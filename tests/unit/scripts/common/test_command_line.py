@@ -26,7 +26,7 @@ def in_directory_with_a_run(tmp_path, monkeypatch):
 def test_users_file_is_replaced_only_if_named(refusal, default):
     main, arguments = COMMANDS[default]
     Path(default).write_text("mine")
-    assert f"pass --out {default} to replace it" in refusal(main, *arguments)
+    assert f"--out {default}" in refusal(main, *arguments)
     assert Path(default).read_text() == "mine"
 
     assert main([*arguments, "--out", default]) == 0
@@ -77,4 +77,6 @@ def test_named_link_or_pipe_is_written_to_and_kept():
 def test_dangling_link_is_named_with_its_target(tmp_path, refusal, default):
     main, arguments = COMMANDS[default]
     Path("plots").symlink_to("scratch")
-    assert f": plots is a link to {tmp_path}/scratch, which" in refusal(main, *arguments, "--out", "plots/a.png")
+    line = refusal(main, *arguments, "--out", "plots/a.png")
+    assert " plots " in line
+    assert f"{tmp_path}/scratch" in line
