@@ -1,0 +1,110 @@
+"""`decent launch` ends like a single process: with its workers' exit code, and without a report of its own."""
+
+import os
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from scripts.launch import main as launch
+from tests.support.launcher import ROOT, wait_until
+from tests.system.test_local_workers import listening_addresses
+from tests.system.test_netlab import needs_lab
+
+LAUNCH = [sys.executable, str(ROOT / "scripts/launch.py"), "--nproc_per_node=2"]
+
+# Rank 1 runs the code in its argument. Like train.py, both ranks "save" on a signal, and exit with 128 + its number.
+WORKER = """
+import os, signal, sys, time
+def stop(number, frame):
+    sys.exit(0 if number == signal.SIGUSR1 else 128 + number)
+for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1:
+    signal.signal(number, stop)
+
+if os.environ["RANK"] == "1":
+    while not os.path.exists("ready0"):
+        time.sleep(0.01)
+    exec(sys.argv[1])
+open("ready" + os.environ["RANK"], "w").close()
+time.sleep(60)
+"""
+
+
+def run_workers(directory, code="", *, send=None, options=()):
+    """Return the exit code as a shell reports it, and the lines of stderr."""
+    (directory / "worker.py").write_text(WORKER)
+    command = [*LAUNCH, *options, "worker.py", code]
+    with subprocess.Popen(command, cwd=directory, stderr=subprocess.PIPE, text=True) as process:
+        if send:
+            wait_until((directory / "ready1").exists)
+            process.send_signal(send)
+        _, errors = process.communicate(timeout=90)
+    return (process.returncode if process.returncode >= 0 else 128 - process.returncode), errors.splitlines()
+
+
+@pytest.mark.parametrize(("number", "expected"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGUSR1, 0)])
+def test_signal_reaches_the_workers_and_gives_its_exit_code(tmp_path, number, expected):
+    assert run_workers(tmp_path, send=number) == (expected, [])
+
+
+def test_failure_to_save_is_not_reported_as_a_clean_stop(tmp_path):
+    assert run_workers(tmp_path, "signal.signal(signal.SIGINT, lambda *_: sys.exit(1))", send=signal.SIGINT) == (1, [])
+
+
+def test_traceback_of_a_users_script_is_the_last_output(tmp_path):
+    exit_code, lines = run_workers(tmp_path, "raise KeyError('mine')")
+    assert (exit_code, lines[-1]) == (1, "KeyError: 'mine'")
+    assert sum(line.startswith("Traceback") for line in lines) == 1
+
+
+def test_killed_worker_is_named(tmp_path):
+    exit_code, [line] = run_workers(tmp_path, "os.kill(os.getpid(), signal.SIGKILL)")
+    assert exit_code == 137
+    assert "rank 1 " in line
+
+
+def test_redirected_error_is_pointed_to(tmp_path):
+    exit_code, [line] = run_workers(tmp_path, "sys.exit(3)", options=["--redirects=3", "--log-dir=logs"])
+    assert exit_code == 3
+    assert "logs/" in line
+
+
+@pytest.mark.parametrize("restarts", [0, 3])
+def test_configuration_alone_runs_train_py_and_a_typo_gives_one_line(launcher, tmp_path, restarts):
+    command = [*LAUNCH, f"--max-restarts={restarts}", launcher.config, "train.n_stpes=5"]
+    env = launcher.environment(tmp_path, None)
+    process = subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, timeout=90)
+    assert (process.returncode, process.stderr.count("\n")) == (2, 1), process.stderr
+    assert "train.n_stpes" in process.stderr
+
+
+@pytest.mark.parametrize(
+    ("arguments", "named"),
+    [
+        ("--nproc_per_node=0 train.py", "--nproc_per_node=0"),
+        ("--nproc_per_node=four train.py", "--nproc_per_node=four"),
+        ("--max-restarts=-1 train.py", "max_restarts"),
+        ("--nproc_per_nod3=2 train.py", "--nproc_per_nod3"),
+        ("--nproc_per_node=2", "training_script"),
+        ("trian.py", "trian.py"),
+    ],
+)
+def test_invalid_argument_gives_one_line(refusal, monkeypatch, arguments, named):
+    monkeypatch.setattr(os, "environ", dict(os.environ))
+    assert named in refusal(launch, *arguments.split())
+
+
+PLAIN_TORCH = """
+import subprocess, torch.distributed as dist
+dist.init_process_group("gloo")
+subprocess.run(["ss", "-Hltn"])
+dist.barrier()
+dist.destroy_process_group()
+"""
+
+
+@needs_lab
+def test_script_that_calls_torch_directly_listens_on_loopback_only(tmp_path):
+    (tmp_path / "plain.py").write_text(PLAIN_TORCH)
+    assert listening_addresses(tmp_path, *LAUNCH[1:], "plain.py") == {"127.0.0.1"}
