@@ -1,7 +1,7 @@
 """Earlier functions for watching the connections between ranks."""
 
 from decent.ranks import liveness
-from decent.ranks.network import fail_after_silence, open_sockets
+from decent.ranks.sockets import fail_after_silence, open_sockets
 
 
 def connections() -> set[int]:

@@ -8,7 +8,7 @@ import pytest
 from config import load_config
 from scripts import predict, profile_cluster
 from scripts.common.hardware import Hardware, plan_work
-from scripts.common.link_timing import Traffic
+from scripts.common.link_timing import Measurement
 from scripts.profile_cluster import find_odd
 
 
@@ -46,7 +46,7 @@ def test_invalid_input_ends_all_ranks_with_one_line(launcher, argument, message)
 
 def test_slow_workers_and_nics_are_named():
     def traffic(*times_s):
-        return Traffic("", np.array(times_s), np.full(4, 1e8))
+        return Measurement("", np.array(times_s), np.full(4, 1e8))
 
     level = traffic(1, 1, 1, 1)
     assert find_odd("abcd", np.ones(4), [level]) == []

@@ -21,7 +21,7 @@ from data.prepare.sources import local_files
 from data.tokenizer import encode_by, encoding_of_model, gpt2_encoding
 from data.vocabulary import OwnEncoding, keep_encoding, read_encoding
 from scripts import evaluate, export_hf, sample
-from scripts.common.run_files import load_gpt
+from scripts.load_model import load_gpt
 from tests.support.launcher import ROOT
 from tests.support.models import CONTEXT, save_model
 
