@@ -8,7 +8,6 @@ import functools
 import json
 import os
 import re
-import select
 import shutil
 import socket
 import subprocess
@@ -16,16 +15,14 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from subprocess import PIPE
 from typing import Any
 
 import numpy as np
-import torch.distributed as dist
 
-from tests.support.fork_server import Worker
+from tests.support.fork_server import ForkServer, Worker
 
 ROOT = Path(__file__).resolve().parents[2]
 TRAIN_PY = ROOT / "train.py"
@@ -38,6 +35,12 @@ EVAL_STEPS = 2
 STILL = ("train.lr_schedule.lr=0", "train.lr_schedule.eta_min=0")  # These overrides freeze the parameters.
 TWO_WORKERS = ("--standalone", "--nproc_per_node=2")  # torchrun options
 DETERMINISTIC_METRICS = {"step", "tokens", "val_loss", "train_loss", "lr", "consensus_distance"}
+
+INFO_PREFIX = r"\[\d\d:\d\d:\d\d  INFO\] "
+EVALUATION = re.compile(
+    INFO_PREFIX + r"Step (\d+), Val loss: (\d+\.\d{6}), Train loss: (\d+\.\d{6}), "
+    r"Train time: (\d+\.\d{3}) s \((\d+\.\d{3}) ms/step\), Total train time: (\d+\.\d{3}) s"
+)
 
 # Workers must not inherit these from a cluster, a torchrun or a W&B login around the tests.
 OUTER_VARIABLES = re.compile(r"WANDB|SLURM|TORCHELASTIC|MASTER_|(LOCAL_|GROUP_)?(RANK|WORLD_SIZE)")
@@ -99,18 +102,25 @@ class Run:
         """The validation loss and the training loss of each evaluation."""
         return [(metrics["val_loss"], metrics["train_loss"]) for metrics in self.metrics]
 
+    def error_line(self) -> str:
+        """Check that every rank exited with code 2 and that they printed one line between them, and return it."""
+        assert self.codes == [2] * len(self.codes), self.errors
+        lines = "".join(self.errors).splitlines()
+        assert len(lines) == 1, lines
+        return lines[0]
+
 
 class Launcher:
     """Runs train.py with a tiny configuration and corpus, both of which it writes to `folder`."""
 
-    def __init__(self, folder: Path, server: "subprocess.Popen[str]") -> None:
+    def __init__(self, folder: Path, server: ForkServer) -> None:
         self.folder = folder
         self.server = server
 
         self.config = folder / "small.toml"
         self.config.write_text(CONFIG)
         self.corpus = folder / "sotu"
-        _write_corpus(self.corpus)
+        write_corpus(self.corpus)
 
         # Returns a successful reference run. Tests with the same arguments share it, so they must not modify it.
         self.compare_with = functools.cache(functools.partial(self.run, code=0))
@@ -149,14 +159,16 @@ class Launcher:
             nodes: The number of simulated nodes over which the workers are spread evenly.
             last_rank: Additional overrides for the last rank only.
             log_dirs: One log_dir per node, to simulate node-local storage.
-            first: Python code that each worker runs before the script. See `Worker` for the names that it can use.
+            first: Python code that each worker runs before the script. faults.py has the common snippets.
             train_py: The script to run.
             code: The exit code that every worker must have. None accepts any.
         """
+        from torch.distributed import TCPStore  # pytest-xdist's main process imports this file, and needs no torch.
+
         place = self.place()
 
         # Like torchrun's agent, the launcher hosts the rendezvous store.
-        store = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
 
         workers = []
         for rank in range(n):
@@ -175,23 +187,11 @@ class Launcher:
             output_prefix = str(place / f"rank{rank}")
             workers.append(Worker(argv, worker_env, cwd=str(place), output_prefix=output_prefix, first=first))
 
-        codes = self._fork_and_wait(workers, timeout_s)
+        codes = self.server.run(workers, timeout_s)
         errors = [(place / f"rank{rank}.err").read_text() for rank in range(n)]
         if code is not None:
             assert codes == [code] * n, errors
         return Run(codes, errors, place / "log")
-
-    def _fork_and_wait(self, workers: list[Worker], timeout_s: int) -> list[int]:
-        """Send a request to the fork server, and return the workers' exit codes."""
-        assert self.server.stdin is not None
-        assert self.server.stdout is not None
-
-        self.server.stdin.write(json.dumps([timeout_s, workers]) + "\n")
-        self.server.stdin.flush()
-
-        readable, _, _ = select.select([self.server.stdout], [], [], timeout_s + 20)
-        assert readable, "the fork server does not respond"
-        return json.loads(self.server.stdout.readline())
 
     def start(
         self, place: Path, *overrides: str, torchrun: tuple[str, ...] = (), first: str = "", **env: str
@@ -221,21 +221,19 @@ class Launcher:
 
 @contextmanager
 def open_launcher(folder: Path, *, first: str = "") -> Iterator[Launcher]:
-    """Start a fork server, which runs the Python code `first` before it imports torch, and yield its Launcher."""
-    program = [f"import sys; sys.path[0] = {str(ROOT)!r}", first, "from tests.support.fork_server import main; main()"]
-    command = [sys.executable, "-c", "\n".join(program)]
-    env = {**os.environ, "OMP_NUM_THREADS": "1", "CUDA_VISIBLE_DEVICES": ""}
-    env["OBJC_DISABLE_INITIALIZE_FORK_SAFETY"] = "YES"  # Otherwise macOS aborts a fork that uses a system framework.
-
-    with subprocess.Popen(command, stdin=PIPE, stdout=PIPE, text=True, env=env, cwd=ROOT) as server:
+    """Yield a Launcher whose fork server runs the Python code `first` before it imports torch."""
+    server = ForkServer(ROOT, first)
+    try:
         yield Launcher(folder, server)
+    finally:
+        server.stop()
 
 
-def _write_corpus(directory: Path) -> None:
+def write_corpus(directory: Path, *, n_train_tokens: int = 4000) -> None:
     """Write random tokens from a skewed distribution, so that a model has something to learn."""
     directory.mkdir()
     rng = np.random.default_rng(0)
-    for split, n_tokens in (("train", 4000), ("val", 1000)):
+    for split, n_tokens in (("train", n_train_tokens), ("val", 1000)):
         token_ids = rng.zipf(1.5, n_tokens).clip(1, VOCAB_SIZE) - 1
         token_ids.astype("<u2").tofile(directory / f"{split}.bin")
 
@@ -277,17 +275,29 @@ def copy_checkout(destination: Path) -> None:
 
 def free_port() -> int:
     """Return a free port below the ephemeral range, so that no other connection takes it by chance."""
-    candidates = range(21_000 + os.getpid() % 5000, 32_768)
-    with socket.socket() as probe:
-        return next(port for port in candidates if probe.connect_ex(("localhost", port)) != 0)
+    first_port = 21_000 + 20 * (os.getpid() % 500)  # Test processes that run side by side search different ranges.
+    for port in range(first_port, 32_768):
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+    raise OSError(f"no port from {first_port} on is free")
 
 
 def wait_until(condition: Callable[[], object], timeout_s: float = 60) -> None:
     """Poll until the condition is true, and fail the test after the timeout."""
     deadline_s = time.monotonic() + timeout_s
+    pause_s = 0.005
     while not condition():
         assert time.monotonic() < deadline_s, f"the condition is still false after {timeout_s} s"
-        time.sleep(0.01)
+        time.sleep(pause_s)
+        pause_s = min(1.5 * pause_s, 0.1)  # A long wait must leave the cores to the processes that it waits for.
+
+
+def assert_refused(run: Run, *parts: str) -> None:
+    """Assert that train.py exited with code 2, wrote nothing, and logged one error that contains all `parts`."""
+    line = run.error_line()
+    assert re.match(r"\[\d\d:\d\d:\d\d ERROR\] ", line)
+    assert [part for part in parts if part not in line] == [], line
+    assert not run.log_dir.exists()
 
 
 def timeless(run: Run, *, code: int = 0) -> list[dict[str, Any]]:

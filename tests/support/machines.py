@@ -7,27 +7,12 @@ import sys
 import time
 from contextlib import contextmanager
 
+from tests.support.faults import pace_steps
 from tests.support.launcher import ROOT
 
 JOIN = shlex.join([sys.executable, str(ROOT / "scripts/join.py")])
 ENDLESS = "train.n_steps=1000000 log.eval_interval=1000000 log.interval=1 log.run_name=ours"
-
-# The tiny model would train as fast as it can, and starve the other machines. Python imports this file by itself.
-SLOW_STEPS = """
-import os, sys, time
-
-def sleep_in_steps(event, arguments):
-    if event == "import" and arguments[0] == "decent.run.start":
-        from torch.optim.optimizer import register_optimizer_step_post_hook
-        register_optimizer_step_post_hook(lambda *_: step())
-
-def step():
-    time.sleep(0.2)
-    if os.path.exists("crash"):
-        raise RuntimeError("this machine is broken")
-
-sys.addaudithook(sleep_in_steps)
-"""
+STEP_S = 0.2
 
 
 class Machine:
@@ -44,8 +29,7 @@ class Machine:
 
         directory.mkdir()
         (directory / "output").touch()
-        (directory / "sitecustomize.py").write_text(SLOW_STEPS)
-        self.env = launcher.environment(directory, {"PYTHONPATH": str(directory)})
+        self.env = launcher.environment(directory, pace_steps(directory, step_s=STEP_S))
 
     def start(self, command):
         """Start a shell command, whose process id in its own namespace goes to the file `pid`."""

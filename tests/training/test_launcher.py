@@ -1,0 +1,31 @@
+"""The tests' own tools: the fork server, and the faults that they inject."""
+
+import signal
+
+import pytest
+
+from tests.support import fork_server
+from tests.support.faults import CRASH, at_call, on_rank, send_signal, slow_forward
+
+
+def test_late_reply_does_not_reach_the_next_run(launcher, monkeypatch):
+    outlive_timeout = "signal.alarm(0); time.sleep(3); os._exit(7)"
+    with monkeypatch.context() as patch:
+        patch.setattr(fork_server, "REPLY_MARGIN_S", 0)
+        with pytest.raises(AssertionError, match="has not answered"):
+            launcher.run(first=outlive_timeout, timeout_s=1)
+
+    assert launcher.run(first=CRASH).codes == [137]
+
+
+def test_fault_happens_on_its_rank_only(launcher):
+    run = launcher.run(n=2, first=on_rank(1, send_signal(signal.SIGKILL)) + CRASH)
+    assert run.codes == [137, -signal.SIGKILL]
+
+
+def test_fault_happens_before_its_call(launcher):
+    first = slow_forward(sequence_s=0.005) + at_call(8, "DecentDP.mix", CRASH)
+    run = launcher.run("log.interval=1", first=first, code=137)
+    assert "Trained to step 7" in run.errors[0]
+    assert "Trained to step 8" not in run.errors[0]
+    assert run.metrics[0]["ms_per_step"] >= 40  # eight sequences
