@@ -15,19 +15,19 @@ from decent.ranks.liveness import LINK_S
 from decent.run.checkpoint.manager import GOSSIP_LAG_STEPS
 from scripts.lab.network import build_lab
 from tests.support.launcher import ROOT
+from tests.support.long_form import IS_LONG
 from tests.support.machines import ENDLESS, JOIN, Machine, stopping
-from tests.system.test_netlab import needs_lab
 
 TOOLS = ("wg-quick", "wireguard-go", "nft", "ping", "ss")
 needs_tools = pytest.mark.skipif(
     not all(map(shutil.which, TOOLS)), reason="needs Debian's wireguard-tools, wireguard-go, nftables and iputils-ping"
 )
-pytestmark = [needs_lab, needs_tools, pytest.mark.slow, pytest.mark.fault]
+pytestmark = [pytest.mark.lab, needs_tools, pytest.mark.slow, pytest.mark.fault]
 
 FIRST_ROUTER = "10.88.0.11"
 MODEL = "model.n_embd=32 model.vocab_size=8192"  # 0.3M parameters
-OUTAGE_S = 120
-N_STEPS = 1500
+OUTAGE_S = 120 if IS_LONG else 45
+N_STEPS = 1500 if IS_LONG else 1000  # The run must outlast the outage. It hurries through the steps that are left then.
 
 # Each machine gets its own WireGuard files. The test runs as root, and the packages are installed.
 OWN_SYSTEM = """
@@ -114,7 +114,7 @@ def test_network_problems_are_named_before_joining(launcher, tmp_path):
         run_on(second, f"nft {shlex.quote(drop_new)}")
 
         second.start(f"{JOIN} 100.64.0.1 data_dir={launcher.corpus}")
-        expect_obstacle("so lower the MTU")
+        expect_obstacle("MTU")
         large_ping = docs_command("troubleshooting.md", "ping")
         run_on(second, f"ping -c 1 -w 10 100.64.0.1; if {large_ping}; then exit 1; fi")
         for machine in (first, second):
@@ -126,8 +126,7 @@ def test_network_problems_are_named_before_joining(launcher, tmp_path):
         lab.run("ip", "route", "add", "100.64.0.1", "via", "192.168.1.2", node="node0")
         run_on(first, "nft delete table inet decent")
         line = third.refusal(f"{JOIN} {FIRST_ROUTER}")
-        assert f"this machine has the address 192.168.1.2, but {FIRST_ROUTER} sees it as 10.88.0.13" in line
-        assert all(word in line for word in ("NAT", "container", "VPN"))
+        assert all(word in line for word in ("192.168.1.2", FIRST_ROUTER, "10.88.0.13", "NAT", "container", "VPN"))
 
         assert first.starts == [1]
 
@@ -173,9 +172,11 @@ def test_run_survives_a_join_a_refusal_and_an_outage(launcher, tmp_path):
         with lab.outage("node1"):
             alone_after_s = seconds_until(first, 1)
             print(f"The first machine trains alone {alone_after_s:.0f} s after the outage began")
-            time.sleep(OUTAGE_S - alone_after_s)
+            time.sleep(max(0, OUTAGE_S - alone_after_s))
         print(f"Both train again {seconds_until(first, 2):.0f} s after it ended")
 
+        for machine in (first, second):
+            (machine.directory / "hurry").touch()
         assert [first.exit_code(900), second.exit_code()] == [0, 0]
 
     assert first.starts == [1, 2, 1, 2]

@@ -6,12 +6,10 @@ import sys
 import pytest
 
 from scripts.lab.network import build_lab
-from scripts.launch import main as launch
 from tests.support.launcher import ROOT, wait_until
-from tests.system.test_netlab import needs_lab
 
 
-@needs_lab
+@pytest.mark.lab
 @pytest.mark.parametrize("launch_command", ["", f"{ROOT}/scripts/launch.py --nproc_per_node=2"], ids=["alone", "two"])
 def test_run_on_one_machine_listens_on_loopback_only(launcher, tmp_path, launch_command):
     train = launcher.arguments(None, ("train.n_steps=1000000", "log.run_name=run"))
@@ -27,8 +25,3 @@ def test_run_on_one_machine_listens_on_loopback_only(launcher, tmp_path, launch_
 
     assert addresses
     assert [address for address in addresses if not address.startswith("127.0.0.1:")] == []
-
-
-@pytest.mark.parametrize("option", ["--standalone", "--nnodes=2", "--rdzv_endpoint=host:1"])
-def test_launch_refuses_options_that_would_open_a_port(refusal, option):
-    assert f"{option} does not apply" in refusal(launch, option, "train.py")

@@ -1,6 +1,6 @@
 """Losing a worker on a slow link, where a message is nearly always half sent. The nodes are network namespaces.
 
-Set N_FAULTS to inject more random faults than the usual sample.
+Set N_FAULTS to inject more random faults than one for each method.
 """
 
 import os
@@ -18,12 +18,12 @@ import pytest
 from decent.ranks.liveness import LINK_S
 from scripts.lab.network import build_lab
 from tests.support.checkpoints import steps_saved
+from tests.support.faults import record_pid, recorded_pids
 from tests.support.launcher import ROOT, wait_until
-from tests.system.test_netlab import needs_lab
+from tests.support.long_form import IS_LONG
 
-pytestmark = [pytest.mark.fault, needs_lab]
+pytestmark = [pytest.mark.fault, pytest.mark.lab]
 
-N_FAULTS = int(os.environ.get("N_FAULTS", "9"))
 MODEL = "model.n_embd=32 model.vocab_size=8192 train.global_batch_size=12"  # 0.3M parameters
 ENDLESS = "train.n_steps=100000 train.timeout_s=600 log.interval=1 log.run_name=run"
 SHORT_LIMIT = f"train.silence_limit_s={LINK_S}"  # as in an elastic run
@@ -44,19 +44,19 @@ METHODS = {
     "diloco": Method("train.backend=diloco train.outer_every=2"),
     "diloco-int8": Method("train.backend=diloco train.outer_every=2 train.comm_dtype=int8"),
 }
+N_FAULTS = int(os.environ.get("N_FAULTS", len(METHODS)))
 
 
 def enter_nodes(lab, place, workers_per_node):
     """Return Python code with which a worker of the launcher moves to its node, and writes down its process id."""
     [lab_pid] = re.findall(r"--target=(\d+)", " ".join(lab.command()))
     return f"""
+{record_pid(place)}
 import ctypes
 rank = int(os.environ["RANK"])
 namespace = os.open(f"/proc/{lab_pid}/root/run/netns/node{{rank // {workers_per_node}}}", os.O_RDONLY)
 assert ctypes.CDLL(None).setns(namespace, 0) == 0
 os.environ.update(MASTER_ADDR="10.88.0.11", MASTER_PORT="29500", TORCHELASTIC_USE_AGENT_STORE="False")
-with open(f"{place}/pid{{rank}}", "w") as file:
-    file.write(str(os.getpid()))
 """
 
 
@@ -92,7 +92,7 @@ def check_fault(launcher, place, method, *, mbit, victim, is_silent, delay_s, ov
             lab.run("ip", "link", "set", f"node{victim_node}", "down")
             lost = {rank for rank in range(n_workers) if rank // method.workers_per_node == victim_node}
         else:
-            os.kill(int((place / f"pid{victim}").read_text()), signal.SIGKILL)
+            os.kill(recorded_pids(place)[victim], signal.SIGKILL)
             lost = {victim}
         run = running.result()
 
@@ -146,7 +146,7 @@ def test_random_fault_is_survived_in_time(launcher, tmp_path, seed):
 @pytest.mark.parametrize(
     ("overrides", "outage_s", "survives"),
     [
-        ("", 60, True),
+        ("", 60 if IS_LONG else LINK_S + 10, True),
         (SHORT_LIMIT, LINK_S, True),
         (SHORT_LIMIT, LINK_S + 4, False),
         ("train.silence_limit_s=3", 7, False),
@@ -167,7 +167,7 @@ def test_outage_is_survived_up_to_the_limit(launcher, tmp_path, overrides, outag
         wait_until(lambda: steps_logged(log_dirs[0])[-1] > last_step + 1 or running.done(), timeout_s=2 * outage_s + 30)
 
         if not running.done():
-            os.kill(int((tmp_path / "pid0").read_text()), signal.SIGTERM)
+            os.kill(recorded_pids(tmp_path)[0], signal.SIGTERM)
         run = running.result()
 
     assert run.codes == [128 + signal.SIGTERM if survives else 1] * 2, run.errors

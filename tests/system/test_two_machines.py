@@ -9,7 +9,6 @@ import pytest
 
 from scripts.lab.network import build_lab
 from tests.support.launcher import ROOT
-from tests.system.test_netlab import needs_lab
 
 ADDRESSES = {"<first machine>": "10.88.0.11", "<second machine>": "10.88.0.12"}
 RESOLVE_HOSTNAME_TO_LOOPBACK = r"""
@@ -26,7 +25,7 @@ def commands(heading):
     return re.findall(r"^    ((?:until )?torchrun .*)$", section, re.MULTILINE)
 
 
-@needs_lab
+@pytest.mark.lab
 @pytest.mark.slow
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("heading", ["Two machines without SLURM", "Two desktops that come and go"])
