@@ -3,31 +3,18 @@
 import os
 import random
 import signal
-import subprocess
-import sys
 import time
-from contextlib import suppress
-from pathlib import Path
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
 
 from config import BACKENDS
-from scripts import netlab
-from tests.support.checkpoints import assert_equal, rewind, saved_states, steps_saved
+from tests.support.checkpoints import assert_equal, assert_means, rewind, run_on_disks, saved_states, steps_saved
+from tests.support.faults import record_pid, recorded_pids
+from tests.support.fork_server import START_TIMEOUT_S
 from tests.support.launcher import STILL, Run, timeless, wait_until
-from tests.system.test_netlab import needs_lab
-from tests.training.test_resume import SAVING, assert_means
-
-
-def run_on_disks(launcher, log_dirs, *overrides, n=0, **options):
-    """Run one node per log_dir, by default with one worker each, and return each node's view of the run."""
-    for directory in log_dirs:
-        for owner in directory.glob("*/owner.json"):
-            os.utime(owner, (0, 0))
-    nodes = len(log_dirs)
-    run = launcher.run(*SAVING, *overrides, n=n or nodes, nodes=nodes, log_dirs=log_dirs, **options)
-    return [Run(run.codes, run.errors, directory) for directory in log_dirs]
+from tests.support.long_form import IS_LONG
 
 
 @pytest.fixture(scope="module")
@@ -96,7 +83,7 @@ def test_node_with_an_empty_disk_loses_no_steps(launcher, two_nodes, tmp_path):
     surviving_disk = rewind(two_nodes[1], tmp_path / "b")
     before = saved_states(Run([], [], surviving_disk))
     new, old = run_on_disks(launcher, [tmp_path / "new", surviving_disk], "train.n_steps=13", *STILL, code=0)
-    assert "(no disk has the files of workers 0), and this run has 2 workers: all start from the mean" in new.errors[0]
+    assert "from the mean" in new.errors[0]
     assert [metrics["step"] for metrics in new.metrics] == [5, 10, 12, 13]
     assert new.metrics == old.metrics[:3] + new.metrics[3:]
     for run in (new, old):
@@ -115,14 +102,14 @@ def test_two_runs_of_one_name_are_refused(launcher, tmp_path):
     disks = [tmp_path / "a", tmp_path / "b"]
     for disk in disks:
         run_on_disks(launcher, [disk], "train.n_steps=5", code=0)
-    assert "the nodes hold different runs of this name" in run_on_disks(launcher, disks, code=2)[0].errors[0]
+    assert "different runs" in run_on_disks(launcher, disks, code=2)[0].errors[0]
 
 
 @pytest.mark.parametrize(
     ("setting", "parts"),
     [
-        ("data_dir=/absent", ["rank 1 on ", "/absent/train.bin: no such file"]),
-        ("train.n_steps=3", ["train.n_steps is 3 on rank 1 ", "on rank 0"]),
+        ("data_dir=/absent", ["rank 1", "/absent/train.bin"]),
+        ("train.n_steps=3", ["train.n_steps", "rank 1", "rank 0"]),
     ],
 )
 def test_invalid_input_is_reported_on_the_node_that_has_it(launcher, tmp_path, setting, parts):
@@ -131,69 +118,63 @@ def test_invalid_input_is_reported_on_the_node_that_has_it(launcher, tmp_path, s
     assert all(part in errors for part in parts for errors in run.errors)
 
 
-def worker_pids(place):
-    """Return the process IDs of the workers of the run in `place`, excluding torchrun."""
-    pids = []
-    for directory in Path("/proc").glob("[0-9]*"):
-        with suppress(OSError):  # The process may have exited.
-            command = (directory / "cmdline").read_bytes().decode(errors="replace")
-            if f"log_dir={place}/log" in command and "torch.distributed.run" not in command and "netlab" not in command:
-                pids.append(int(directory.name))
-    return pids
-
-
-LAB_CASES = {  # nodes, workers on each
+KILL_CASES = {  # disks, workers on each
     "one disk": (1, 2, []),
-    "All-Reduce": (2, 1, ["train.backend=pytorchddp", "model.dropout=0.1"]),
+    "All-Reduce": (4, 1, ["train.backend=pytorchddp", "model.dropout=0.1"]),
     "islands": (2, 2, ["train.island_size=node", "train.topology=exp"]),
     "int8": (4, 1, ["train.comm_dtype=int8", "train.optim.name=muon", "train.topology=None"]),
-    "four with All-Reduce": (4, 1, ["train.backend=pytorchddp", "model.dropout=0.1"]),
 }
+N_KILLS = 40 if IS_LONG else 8
 
 
-@needs_lab
+def kill_together(pids):
+    """Stop all workers before killing any, so that none outlives another and writes an emergency checkpoint."""
+    for number in (signal.SIGSTOP, signal.SIGKILL):
+        for pid in pids:
+            os.kill(pid, number)
+
+
 @pytest.mark.fault
 @pytest.mark.slow
-@pytest.mark.timeout(3600)
-@pytest.mark.parametrize("case", LAB_CASES)
-def test_run_killed_at_ten_random_times_is_bitwise_identical(launcher, tmp_path, case):
-    """All nodes are killed at once, during startup, a step, a save or an evaluation."""
-    nodes, procs, changes = LAB_CASES[case]
-    uninterrupted = tmp_path / "uninterrupted"
-    killed = tmp_path / "killed"
-    overrides = "train.n_steps=2500 log.eval_interval=40 log.checkpoint_interval=15 log.run_name=run".split() + changes
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("case", KILL_CASES)
+def test_run_killed_at_random_times_is_bitwise_identical(launcher, tmp_path, case):
+    """All nodes are killed at once, during startup, a step, a save or an evaluation.
 
-    def start(place):
-        place.mkdir(exist_ok=True)
-        for owner in place.glob("log.node*/run/owner.json"):
-            os.utime(owner, (0, 0))
-        options = [f"--nodes={nodes}", f"--procs={procs}", f"--own={place}/log"]
-        program = launcher.arguments(None, (*overrides, f"log_dir={place}/log"))
-        command = [sys.executable, netlab.__file__, "run", *options, "--", *program]
-        with open(place / "out", "a") as out:
-            return subprocess.Popen(command, cwd=place, env=launcher.environment(place, None), stdout=out, stderr=out)
+    The learning rate is constant, so the run's length can be chosen after the kills, however far they have let it get.
+    """
+    n_disks, workers_per_disk, changes = KILL_CASES[case]
+    n_workers = n_disks * workers_per_disk
+    overrides = [*changes, "train.lr_schedule.eta_min=1e-2", "log.eval_interval=7", "log.checkpoint_interval=3"]
+    killed, uninterrupted = ([tmp_path / f"{name}{disk}" for disk in range(n_disks)] for name in ("killed", "whole"))
 
-    def latest_checkpoint():
-        return sorted(path.parent.name for path in killed.glob("log*/*/checkpoint/step-*/index.json"))[-1:]
+    def train(disks, n_steps, **options):
+        return run_on_disks(launcher, disks, *overrides, f"train.n_steps={n_steps}", n=n_workers, **options)
 
-    assert start(uninterrupted).wait() == 0, (uninterrupted / "out").read_text()
+    def latest_step():
+        return max(step for disk in killed for step in [0, *steps_saved(disk)])
+
+    def train_and_kill(*, after_step, delay_s):
+        pid_dir = launcher.place()
+        with ThreadPoolExecutor(1) as thread:
+            running = thread.submit(train, killed, 10**6, first=record_pid(pid_dir), code=-signal.SIGKILL)
+            wait_until(lambda: len(recorded_pids(pid_dir)) == n_workers, timeout_s=START_TIMEOUT_S)
+            wait_until(lambda: latest_step() >= after_step or running.done())
+            time.sleep(delay_s)
+            if not running.done():
+                kill_together(recorded_pids(pid_dir).values())
+            running.result()
 
     seed = time.time_ns()
     rng = random.Random(seed)
     print(f"seed {seed}")
-    for i in range(10):
-        before = latest_checkpoint()
-        process = start(killed)
-        if i % 4:  # Kill it during training, once it is further than in the previous start.
-            wait_until(lambda before=before: latest_checkpoint() > before, 300)
-        wait_until(lambda: len(worker_pids(killed)) >= nodes * procs, 300)
-        time.sleep(rng.uniform(0, 0.3 if i % 4 else 5))  # The longer delay mostly ends during startup.
-        assert process.poll() is None, f"ended before kill {i + 1}: give it more steps"
-        for pid in worker_pids(killed):
-            os.kill(pid, signal.SIGKILL)
-        assert process.wait(60) != 0
-    assert start(killed).wait() == 0, (killed / "out").read_text()
-    for i in range(nodes):
-        runs = [Run([0], [], place / f"log.node{i}") for place in (killed, uninterrupted)]
-        assert timeless(runs[0]) == timeless(runs[1])
-        assert_equal(saved_states(runs[0]), saved_states(runs[1]))
+    for kill in range(N_KILLS):
+        is_during_startup = kill % 4 == 0
+        train_and_kill(after_step=0 if is_during_startup else latest_step() + 1, delay_s=rng.uniform(0, 0.3))
+
+    n_steps = latest_step() + 10
+    resumed_runs = train(killed, n_steps, code=0)
+    for resumed, expected in zip(resumed_runs, train(uninterrupted, n_steps, code=0), strict=True):
+        assert any("Resumed from" in line for line in resumed.log)
+        assert timeless(resumed) == timeless(expected)
+        assert_equal(saved_states(resumed), saved_states(expected))

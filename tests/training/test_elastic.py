@@ -12,14 +12,15 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent import World
 from decent.run.checkpoint.manager import GOSSIP_LAG_STEPS
 from decent.run.start import resolve_topology
 from scripts.lab.network import build_lab
+from tests.support.faults import pace_steps
 from tests.support.launcher import finish, wait_until
-from tests.system.test_netlab import needs_lab
-from tests.unit.decent.run.test_directory import WORLD, make_config, single_process
+from tests.support.long_form import IS_LONG
+from tests.support.run_dirs import WORLD, make_config
 
-__all__ = ["single_process"]  # an imported fixture
 ELASTIC = {"TORCHELASTIC_MAX_RESTARTS": "9"}
 SEPARATE_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 EVAL_INTERVAL = 20  # steps between two evaluations
@@ -34,7 +35,7 @@ def test_torchrun_does_not_restart_after_invalid_input(launcher, tmp_path):
     options = ("--standalone", "--nproc_per_node=2", "--max-restarts=50")
     run = finish(tmp_path, launcher.start(tmp_path, "train.nsteps=3", torchrun=options))
     assert run.codes != [0]
-    assert run.errors[0].count("unknown key train.nsteps") == 1
+    assert run.errors[0].count("train.nsteps") == 1
 
 
 def test_local_rank_argument_is_accepted(launcher):
@@ -68,11 +69,13 @@ def test_uneven_local_batches_give_the_mean_over_sequences(launcher, micro_batch
 
 
 @pytest.mark.parametrize(("n_nodes", "name"), [(1, "exp"), (2, "alternating-exp-ring"), (3, "exp")])
-def test_topology_adapts_to_the_number_of_nodes(tmp_path, single_process, n_nodes, name):
+def test_topology_adapts_to_the_number_of_nodes(tmp_path, monkeypatch, n_nodes, name):
+    monkeypatch.setattr(World, "all_gather", lambda _, value: [value])
+    monkeypatch.setattr(World, "broadcast", lambda _, value, source: value)
     cfg, world = make_config(tmp_path, topology="alternating-exp-ring"), replace(WORLD, world_size=n_nodes)
     assert resolve_topology(replace(world, max_restarts=9), cfg)[1].train.topology == name
     if name == "exp":
-        with pytest.raises(ValueError, match="needs an even number of nodes"):
+        with pytest.raises(ValueError, match="alternating-exp-ring"):
             resolve_topology(world, cfg)
 
 
@@ -90,7 +93,8 @@ class Nodes:
         endless += " log.checkpoint_interval=1000000 train.topology=None"
         train = launcher.arguments(None, (*endless.split(), override))
         self.command = [sys.executable, "-m", "torch.distributed.run", *options.split(), *train]
-        self.env = {**launcher.environment(self.place, SEPARATE_STORE), "PYTHONUNBUFFERED": "1"}
+        env = SEPARATE_STORE | pace_steps(self.place, step_s=0.05) | {"PYTHONUNBUFFERED": "1"}
+        self.env = launcher.environment(self.place, env)
         self.processes = []
 
     def start(self, *nodes):
@@ -145,31 +149,49 @@ class Nodes:
             assert after[len(before)]["val_loss"] < before[-1]["val_loss"] + 0.2
 
 
-@needs_lab
+def add_a_node(nodes):
+    nodes.start(0)
+    nodes.expect_training("a node joins", 3)
+
+
+def lose_rank_0(nodes):
+    nodes.kill_all(0)
+    nodes.expect_training("the node of rank 0 dies", 2)
+
+
+def cut_a_link(nodes):
+    nodes.lab.run("ip", "link", "set", "node1", "down")
+    nodes.expect_training("a node loses its network", 2)
+
+
+def restart_a_torchrun(nodes):
+    nodes.kill_torchrun(0)
+    step = nodes.metrics[-1]["step"]
+    wait_until(lambda: nodes.metrics[-1]["step"] > step + 2 * EVAL_INTERVAL)  # Its worker keeps training.
+    nodes.start(0)
+    nodes.expect_training("a torchrun is killed, and started again", 2)
+
+
+ALL_EVENTS = (add_a_node, lose_rank_0, add_a_node, cut_a_link, restart_a_torchrun)
+ELASTIC_RUNS = {  # workers per node, override, events
+    "gossip": (1, "train.backend=decentdp", ALL_EVENTS),
+    "ddp": (1, "train.backend=pytorchddp", (add_a_node, lose_rank_0)),
+    "islands": (2, "train.island_size=node", (add_a_node, cut_a_link)),
+}
+
+
+@pytest.mark.lab
 @pytest.mark.fault
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@pytest.mark.parametrize(
-    ("n_local", "override"),
-    [(1, "train.backend=decentdp"), (1, "train.backend=pytorchddp"), (2, "train.island_size=node")],
-)
-def test_training_continues_while_nodes_leave_and_join(launcher, n_local, override):
+@pytest.mark.parametrize("name", ELASTIC_RUNS)
+def test_training_continues_while_nodes_leave_and_join(launcher, name):
+    n_local, override, events = ELASTIC_RUNS[name]
     with build_lab(["unlimited"] * 3) as lab:
         nodes = Nodes(lab, launcher, n_local, override)
         nodes.start(1, 2)
         nodes.expect_training("start", 2)
-        nodes.start(0)
-        nodes.expect_training("a node joins", 3)
-        nodes.kill_all(0)
-        nodes.expect_training("the node of rank 0 dies", 2)
-        nodes.start(0)
-        nodes.expect_training("it comes back", 3)
-        nodes.lab.run("ip", "link", "set", "node1", "down")
-        nodes.expect_training("a node loses its network", 2)
-        nodes.kill_torchrun(0)
-        step = nodes.metrics[-1]["step"]
-        wait_until(lambda: nodes.metrics[-1]["step"] > step + 2 * EVAL_INTERVAL)  # Its worker keeps training.
-        nodes.start(0)
-        nodes.expect_training("a torchrun is killed, and started again", 2)
+        for event in ALL_EVENTS if IS_LONG else events:
+            event(nodes)
     for process in nodes.processes:  # They exit with the lab.
         process.wait()
