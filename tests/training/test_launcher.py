@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from tests.support import fork_server
-from tests.support.faults import CRASH, at_call, on_rank, send_signal, slow_forward
+from tests.support.faults import CRASH, at_call, is_rank, on_rank, send_signal, slow_forward
 
 
 def test_late_reply_does_not_reach_the_next_run(launcher, monkeypatch):
@@ -24,7 +24,7 @@ def test_fault_happens_on_its_rank_only(launcher):
 
 
 def test_fault_happens_before_its_call(launcher):
-    first = slow_forward(sequence_s=0.005) + at_call(8, "DecentDP.mix", CRASH)
+    first = slow_forward(sequence_s=0.005) + at_call(8, "DecentDP.mix", CRASH, when=is_rank(0))
     run = launcher.run("log.interval=1", first=first, code=137)
     assert "Trained to step 7" in run.errors[0]
     assert "Trained to step 8" not in run.errors[0]
