@@ -6,7 +6,7 @@ import torch
 
 from config import Config, load_config
 from decent.ranks.world import World
-from decent.run.checkpoint.format import write_config
+from decent.run.checkpoint.storage import write_config
 from tests.support.launcher import ROOT
 
 WORLD = World(0, 1, 0, 1, torch.device("cpu"))
