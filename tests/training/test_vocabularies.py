@@ -14,14 +14,13 @@ from hypothesis import strategies as st
 from tokenizers import Tokenizer, decoders, models, normalizers, pre_tokenizers, processors, trainers
 from transformers import AutoModelForCausalLM, AutoTokenizer
 
-from data.corpus import read_vocabulary
 from data.loader import TokenDataset
 from data.prepare.pipeline import Job, prepare
 from data.prepare.sources import local_files
 from data.tokenizer import encode_by, encoding_of_model, gpt2_encoding
 from data.vocabulary import OwnEncoding, keep_encoding, read_encoding
 from scripts import evaluate, export_hf, sample
-from scripts.common.run_files import load_gpt
+from scripts.load_model import load_gpt
 from tests.support.launcher import ROOT
 from tests.support.models import CONTEXT, save_model
 
@@ -214,7 +213,7 @@ def test_run_directory_has_the_tokenizer_of_its_latest_dataset(tmp_path):
     assert f"custom tokenizer with {len(IDS)} tokens; model.vocab_size = {len(IDS)} is enough" in said
     for corpus, resumes, ids in ((own, False, IDS), (of_gpt2, True, IDS), (of_gpt2, False, {})):
         TokenDataset(corpus, 8, seed=1).write_vocabulary(tmp_path, resumes=resumes)
-        assert read_vocabulary(tmp_path) == ids
+        assert getattr(read_encoding(tmp_path), "ids", {}) == ids
 
 
 class Attack:
@@ -226,7 +225,7 @@ class Attack:
 def test_malicious_or_invalid_meta_pkl_is_ignored(tmp_path, monkeypatch, meta):
     monkeypatch.chdir(tmp_path)
     Path("meta.pkl").write_bytes(pickle.dumps(meta))
-    assert read_vocabulary(tmp_path) == {}
+    assert read_encoding(tmp_path) is None
     assert [path.name for path in tmp_path.iterdir()] == ["meta.pkl"]
 
 
@@ -257,3 +256,49 @@ def test_fine_tuned_run_keeps_the_tokenizer_of_the_initial_model(launcher, tmp_p
     alone = shutil.copy(moved / "best_model.pth", tmp_path / "alone.pth")
     for source in (moved, moved / "checkpoint", alone):
         assert load_gpt(str(source), "cpu")[1].encode_ordinary("<|user|>") == [301]
+
+
+def test_tokenizer_option_finds_what_the_other_commands_find(trained):
+    """Neither source stores the vocabulary: it is in the dataset that the model names."""
+    for source in (trained, *map(str, Path(trained).glob("*.pt*"))):
+        assert encoding_of_model(source).ids == load_gpt(source, "cpu")[1].ids == IDS
+
+
+@pytest.mark.parametrize("vocab_size", [4096, 50304])
+def test_tokenizer_option_takes_a_model_with_gpt2s_tokenizer(tmp_path, vocab_size):
+    save_model(tmp_path / "best_model.pth", vocab_size=vocab_size)
+    assert encoding_of_model(str(tmp_path)).name == load_gpt(str(tmp_path), "cpu")[1].name
+
+
+def test_tokenizer_option_takes_a_file(tmp_path):
+    tokenizer = byte_pairs()
+    for name in ("single", "pair", "renamed", "characters"):
+        (tmp_path / name).mkdir()
+    tokenizer.save(str(tmp_path / "single/tokenizer.json"))
+    tokenizer.save(str(tmp_path / "renamed/bpe-300.json"))
+    tokenizer.model.save(str(tmp_path / "pair"))
+    write_characters(tmp_path / "characters")
+
+    for name in ("single/tokenizer.json", "renamed/bpe-300.json", "pair/vocab.json", "pair/merges.txt"):
+        encoding = encoding_of_model(f"{tmp_path}/{name}")
+        assert (encoding.ids, encoding.eot_token) == (tokenizer.get_vocab(), 0)
+    assert encoding_of_model(f"{tmp_path}/characters/meta.pkl").ids == IDS
+
+    (tmp_path / "spiece.model").write_bytes(b"\n\x0e\n\x05<unk>")
+    with pytest.raises(ValueError, match=r"spiece\.model: .*save_pretrained"):
+        encoding_of_model(f"{tmp_path}/spiece.model")
+
+
+def test_tokenizer_of_a_parent_directory_is_not_taken(tmp_path):
+    byte_pairs().save(str(tmp_path / "tokenizer.json"))
+    (tmp_path / "empty").mkdir()
+    with pytest.raises(ValueError, match=f"^{tmp_path}/empty: "):
+        encoding_of_model(f"{tmp_path}/empty")
+
+
+def test_tokenizer_of_a_run_is_found_without_reading_its_model(tmp_path, monkeypatch):
+    save_model(tmp_path / "best_model.pth", vocab_size=64)
+    (tmp_path / "config.toml").write_text('data_dir = "gone"\n[model]\nvocab_size = 64')
+    keep_encoding(OwnEncoding(IDS), tmp_path)
+    monkeypatch.setattr(torch, "load", lambda *_, **__: pytest.fail("the checkpoint was read"))
+    assert encoding_of_model(str(tmp_path)).ids == IDS

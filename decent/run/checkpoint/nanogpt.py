@@ -9,11 +9,11 @@ The shapes of the weights give every size but the number of heads, which each pr
 """
 
 import json
+import tomllib
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-import tomli
 from torch import Tensor
 
 _WEIGHTS_KEYS = ("model", "model_state_dict", "state_dict")
@@ -84,7 +84,7 @@ def _list_settings(saved: dict[str, Any], directory: Path) -> Iterator[Any]:
     """Yield the tables that may hold the number of heads, the most reliable first."""
     yield from (saved.get(key) for key in _SETTINGS_KEYS)
 
-    for name, parse in (("config.dump.toml", tomli.loads), ("config.json", json.loads)):
+    for name, parse in (("config.dump.toml", tomllib.loads), ("config.json", json.loads)):
         path = directory / name
         if path.exists():
             try:

@@ -7,8 +7,9 @@ import numpy as np
 import pytest
 
 from data import corpus
-from data.corpus import has_n_tokens, open_tokens, read_meta
+from data.corpus import has_n_tokens, open_tokens
 from data.loader import TokenDataset
+from data.meta import read_meta
 
 OLDER_META = Path(__file__).parents[2] / "files/b923e09/corpus/meta.json"
 FIELDS = json.loads(OLDER_META.read_text())

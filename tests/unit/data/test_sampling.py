@@ -10,9 +10,9 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from data.corpus import TOKEN
 from data.loader import CPU, TokenDataset, WindowDataset
 from data.sampling import shuffled_epochs
+from data.token_files import TOKEN
 
 N_TOKENS = 1000
 seeds = st.integers(0, 2**63 - 1)

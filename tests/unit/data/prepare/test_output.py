@@ -1,14 +1,17 @@
 """data/prepare/output.py: preparation removes or overwrites only the files that it writes itself."""
 
 import json
+import os
 import pickle
+import shutil
 from pathlib import Path
 from unittest.mock import patch
 
 import pytest
 
-from data.corpus import Meta, read_vocabulary
-from data.vocabulary import OwnEncoding, keep_encoding
+from data.meta import Meta
+from data.vocabulary import OwnEncoding, keep_encoding, read_encoding
+from tests.support.launcher import ROOT
 from tests.unit.data.commands import run_main
 
 pytestmark = pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # fork() in a threaded process
@@ -68,6 +71,20 @@ def test_stale_work_directory_is_removed():
     write({work_dir / ".00001.npz.123.tmp": "left by a kill", "texts/b.txt": TEXT})
     prepare()
     assert {path.name for path in Path("out").iterdir()} == OUTPUTS
+
+
+def test_preparation_that_an_older_version_left_unfinished_is_completed():
+    shutil.rmtree("texts")
+    shutil.copytree(ROOT / "tests/files/cd65144/interrupted_preparation", ".", dirs_exist_ok=True)
+    for path in Path("texts").iterdir():
+        os.utime(path, (0, 0))
+    assert len(list(Path("out").glob(".prepare/*/*.tokens"))) == 2
+
+    prepare()
+    prepare("--out=fresh")
+    assert {path.name for path in Path("out").iterdir()} == OUTPUTS
+    for name in OUTPUTS:
+        assert Path("out", name).read_bytes() == Path("fresh", name).read_bytes()
 
 
 def test_linked_spool_directory_is_refused():
@@ -140,7 +157,7 @@ def test_model_directory_is_not_overwritten_with_its_own_tokenizer():
 def test_tokenizer_of_a_run_directory_is_not_removed():
     keep_encoding(OwnEncoding(CHARACTERS), Path("out"))
     prepare(returncode=2)
-    assert read_vocabulary(Path("out")) == CHARACTERS
+    assert read_encoding(Path("out")).ids == CHARACTERS
 
 
 def test_meta_pkl_beside_a_prepared_corpus_survives():
@@ -155,7 +172,7 @@ def test_preparation_killed_after_writing_the_tokenizer_resumes():
     with patch.object(Meta, "write", side_effect=KeyboardInterrupt):
         prepare("--tokenizer=model", returncode=130)
     prepare("--tokenizer=model")
-    assert read_vocabulary(Path("out")) == CHARACTERS
+    assert read_encoding(Path("out")).ids == CHARACTERS
 
 
 def test_lost_tokenizer_file_is_written_again():
@@ -163,7 +180,7 @@ def test_lost_tokenizer_file_is_written_again():
     prepare("--tokenizer=model")
     Path("out/tokenizer.json").unlink()
     prepare("--tokenizer=model")
-    assert read_vocabulary(Path("out")) == CHARACTERS
+    assert read_encoding(Path("out")).ids == CHARACTERS
 
 
 def test_input_file_is_not_overwritten():
@@ -197,4 +214,4 @@ def test_run_does_not_remove_meta_pkl():
         keep_encoding(None, Path("run"))
     keep_encoding(OwnEncoding(CHARACTERS), Path("run"))
     assert Path("run/meta.pkl").exists()
-    assert read_vocabulary(Path("run")) == CHARACTERS
+    assert read_encoding(Path("run")).ids == CHARACTERS

@@ -151,13 +151,13 @@ def test_invalid_model_is_refused_with_the_reason(tmp_path, files, message):
         load_gpt(str(tmp_path))
 
 
-def test_error_for_a_damaged_cached_model_names_the_blob(tmp_path):
+def test_error_for_a_damaged_cached_model_names_the_directory_to_remove(tmp_path):
     snapshot = tmp_path / "models--someone--gpt2/snapshots/abc"
     snapshot.mkdir(parents=True)
     (snapshot / "config.json").write_text(json.dumps(CONFIG))
     (tmp_path / "blob").write_bytes(b"damaged")
     (snapshot / "model.safetensors").symlink_to(tmp_path / "blob")
-    with pytest.raises(ValueError, match=f"to download the model again, remove .*{tmp_path}/blob$"):
+    with pytest.raises(ValueError, match=f"remove {tmp_path}/models--someone--gpt2 "):
         open_model(snapshot)
 
 
