@@ -106,6 +106,11 @@ def count_embeddings(path: Path) -> int | None:
     return None
 
 
+def is_from_train_py(path: Path) -> bool:
+    """Return whether a model is a run of train.py, one of its checkpoints, or its best_model.pth under any name."""
+    return bool(_read_run_config(path)) or "model_config" in _peek(find_model_file(path))
+
+
 def list_vocabularies(path: Path) -> list[Path]:
     """Return the files and directories that may hold a model's tokenizer: the model's first, then its dataset's."""
     path = path.resolve()

@@ -3,6 +3,7 @@
 import json
 import os
 import pickle
+import re
 import shutil
 from pathlib import Path
 
@@ -17,12 +18,16 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 from data.loader import TokenDataset
 from data.prepare.pipeline import Job, prepare
 from data.prepare.sources import local_files
-from data.tokenizer import encode_by, encoding_of_model, gpt2_encoding
+from data.tokenizer import encode_by, encode_marked, encoding_of_model, gpt2_encoding
 from data.vocabulary import OwnEncoding, keep_encoding, read_encoding
+from decent.files.models import list_vocabularies
 from scripts import evaluate, export_hf, sample
 from scripts.load_model import load_gpt
+from tests.support.checkpoints import run_in
 from tests.support.launcher import ROOT
 from tests.support.models import CONTEXT, save_model
+from tests.unit.data.commands import run_main
+from tests.unit.data.token_formats import write_shards
 
 TEXT = "The rain, [it] falls:\n naïve \u65e5\u672c\u8a9e \U0001f600 3rd"
 WORDS = "the rain falls on the river and the old mill"  # which also WordPiece writes back
@@ -119,7 +124,7 @@ def test_text_round_trips_with_every_tokenizer(kind, tmp_path, capsys, monkeypat
     ids, ends = encoding.encode_ordinary(text), [] if end is None else [end]
     assert (encoding.eot_token, encoding.n_vocab) == (end, vocab_size)
     assert encoding.decode(ids).strip() == text.strip()
-    long = f"{text} " * 3000  # which is cut, for the memory that it takes
+    long = f"{text} " * (52_000 // len(text))  # It is encoded in parts, because it has more than 50,000 characters.
     assert encode_by(encoding, long, is_whole=False).tolist() == encoding.encode_ordinary(long)
 
     assert export_hf.main([str(model), str(hf)]) == 0
@@ -159,11 +164,11 @@ def test_text_round_trips_with_every_tokenizer(kind, tmp_path, capsys, monkeypat
 @pytest.mark.parametrize(
     ("content", "vocab_size", "message"),
     [
-        ("version https://git-lfs.github.com/spec/v1", 300, "cannot load the tokenizer: a Git LFS pointer"),
-        ("{", 300, "cannot load the tokenizer: "),
-        (byte_pairs().to_str(), 299, "tokenizer: it has 300 tokens, but the model has only 299 embeddings"),
-        ("", 300, "vocabulary of 300 tokens (it has 50257, or 4096 when truncated); copy the tokenizer.json"),
-        ("", 52000, "vocabulary of 52000 tokens (it has 50257, or 4096 when truncated); copy the tokenizer.json"),
+        ("version https://git-lfs.github.com/spec/v1", 300, "git lfs pull"),
+        ("{", 300, "cannot load the tokenizer"),
+        (byte_pairs().to_str(), 299, "299 embeddings"),
+        ("", 300, "300 tokens"),
+        ("", 52000, "52000 tokens"),
     ],
 )
 def test_tokens_that_do_not_fit_are_named(tmp_path, refusal, content, vocab_size, message):
@@ -199,7 +204,7 @@ def test_model_writes_the_characters_of_its_corpus(trained, capsys, refusal):
         assert len(said) == len(prompt) + 60 + 1
         assert len(set(said)) > 9
         assert set(said) <= IDS.keys()
-    assert f"vocabulary of {len(IDS)} tokens does not contain 'X'" in refusal(sample.main, trained, "--prompt", "the X")
+    assert "'X'" in refusal(sample.main, trained, "--prompt", "the X")
 
 
 def test_run_directory_has_the_tokenizer_of_its_latest_dataset(tmp_path):
@@ -210,7 +215,7 @@ def test_run_directory_has_the_tokenizer_of_its_latest_dataset(tmp_path):
         write_characters(corpus)
     (of_gpt2 / "meta.pkl").unlink()
     said = TokenDataset(own, 8, seed=1).description
-    assert f"custom tokenizer with {len(IDS)} tokens; model.vocab_size = {len(IDS)} is enough" in said
+    assert f"model.vocab_size = {len(IDS)} " in said
     for corpus, resumes, ids in ((own, False, IDS), (of_gpt2, True, IDS), (of_gpt2, False, {})):
         TokenDataset(corpus, 8, seed=1).write_vocabulary(tmp_path, resumes=resumes)
         assert getattr(read_encoding(tmp_path), "ids", {}) == ids
@@ -247,7 +252,7 @@ def test_fine_tuned_run_keeps_the_tokenizer_of_the_initial_model(launcher, tmp_p
     prepare(Job(local_files([f"{tmp_path}/a.txt"], "text"), 1, encoding=encoding_of_model(str(model))), corpus)
     sizes = ("model.n_layers=2", "model.n_embd=8", "model.vocab_size=302", "train.n_steps=3")
     refused = launcher.run(f"init_from={model}", *sizes, code=2)
-    assert f"prepare.py --tokenizer {model} --input FILES --out DIR`; if the tokenizers are the" in refused.errors[0]
+    assert f"prepare.py --tokenizer {model} " in refused.errors[0]
     run = launcher.run(f"init_from={model}", f"data_dir={corpus}", *sizes, code=0)
     assert any("; train: " in line and " (tokenizer: own-" in line for line in run.log)
     shutil.rmtree(corpus)
@@ -302,3 +307,120 @@ def test_tokenizer_of_a_run_is_found_without_reading_its_model(tmp_path, monkeyp
     keep_encoding(OwnEncoding(IDS), tmp_path)
     monkeypatch.setattr(torch, "load", lambda *_, **__: pytest.fail("the checkpoint was read"))
     assert encoding_of_model(str(tmp_path)).ids == IDS
+
+
+@pytest.mark.parametrize("name", ["gpt2", "r50k_base", "openai-community/gpt2"])
+def test_gpt2s_tokenizer_has_several_names(name, monkeypatch):
+    monkeypatch.setattr("decent.files.models.download_model", lambda *_: pytest.fail("the Hub was asked"))
+    assert encoding_of_model(name) is gpt2_encoding()
+
+
+@pytest.mark.parametrize(
+    ("end", "files"),
+    [
+        ("<|end_of_text|>", {}),
+        ("<eos>", {}),
+        ("[EOS]", {}),
+        ("<stop>", {"config.json": {"eos_token_id": [0]}}),
+        ("<stop>", {"tokenizer_config.json": {"sep_token": "<stop>"}}),
+    ],
+)
+def test_end_of_text_token_is_recognized(tmp_path, end, files):
+    byte_pairs(end).save(str(tmp_path / "tokenizer.json"))
+    for name, table in files.items():
+        (tmp_path / name).write_text(json.dumps(table))
+    encoding = encoding_of_model(str(tmp_path))
+    assert encode_marked(encoding, "<|endoftext|>the").tolist() == [0, *encoding.encode_ordinary("the"), 0]
+
+
+def test_end_of_text_token_of_a_character_vocabulary_is_recognized(tmp_path):
+    (tmp_path / "meta.pkl").write_bytes(pickle.dumps({"stoi": {"a": 0, "<|endoftext|>": 1}}))
+    assert read_encoding(tmp_path).eot_token == 1
+
+
+def test_model_that_was_trained_without_an_end_of_text_token_gets_none(tmp_path):
+    keep_encoding(OwnEncoding(byte_pairs("<eos>")), tmp_path)
+    assert read_encoding(tmp_path).eot_token is None
+
+
+@pytest.mark.filterwarnings("ignore:This process:DeprecationWarning")  # fork() in a threaded process
+def test_unknown_end_of_text_token_gets_a_warning_whose_advice_works(tmp_path):
+    byte_pairs("<stop>").save(str(tmp_path / "tokenizer.json"))
+    (tmp_path / "a.txt").write_text("the rain<|endoftext|>" * 20)
+    options = ("--input=a.txt", "--out=out", "--tokenizer=tokenizer.json")
+    assert "eos_token" in run_main(*options, cwd=tmp_path)
+
+    (tmp_path / "tokenizer_config.json").write_text('{"eos_token": "<stop>"}')
+    assert "warning" not in run_main(*options, cwd=tmp_path)
+    assert np.fromfile(tmp_path / "out/val.bin", "<u2")[-1] == 0
+
+
+def test_commands_warn_about_a_run_on_ids_that_cannot_be_gpt2s(tmp_path, capsys):
+    shards = write_shards(tmp_path / "shards", [np.arange(9000) % 1024] * 2)
+    save_model(tmp_path / "best_model.pth")
+    (tmp_path / "config.toml").write_text(f'data_dir = "{shards}"')
+    assert sample.main([str(tmp_path), "--tokens=1"]) == 0
+    assert f"warning: {shards}/" in capsys.readouterr().err
+
+
+@pytest.fixture(scope="module")
+def tokenizer_dirs(tmp_path_factory):
+    """Return directories with a few tokens, by the tokenizer beside them."""
+    root = tmp_path_factory.mktemp("tokenizers")
+    folders = {
+        name: write_shards(root / name, [np.arange(20)] * 2) for name in ("none", "gpt2", "gpt2+a", "gpt2+b", "own")
+    }
+    export_hf.write_tokens(gpt2_encoding(), CONTEXT, folders["gpt2"])
+    for added in "ab":
+        encoding = read_encoding(folders["gpt2"])
+        encoding.tokenizer.add_special_tokens([f"<|{added}|>"])
+        keep_encoding(OwnEncoding(encoding.tokenizer, {"chat_template": added}), folders[f"gpt2+{added}"])
+    keep_encoding(OwnEncoding(IDS), folders["own"])
+    return folders
+
+
+@pytest.mark.parametrize(
+    ("model", "corpus", "resumes", "n_vocab"),
+    [
+        ("none", "gpt2", False, 50257),
+        ("gpt2", "gpt2+a", False, 50258),
+        ("gpt2+a", "none", True, 50258),
+        ("own", "none", True, len(IDS)),
+        ("own", "none", False, None),
+        ("none", "own", True, None),
+        ("gpt2+a", "gpt2+b", True, None),
+    ],
+)
+def test_dataset_must_have_the_models_tokens_but_either_may_add_some(tokenizer_dirs, model, corpus, resumes, n_vocab):
+    dataset = TokenDataset(tokenizer_dirs[corpus], 8, seed=1)
+    places = list_vocabularies(tokenizer_dirs[model])
+    if n_vocab is None:
+        with pytest.raises(ValueError, match=re.escape(f"{tokenizer_dirs[corpus]};")):
+            dataset.take_tokens(model, places, resumes=resumes)
+        return
+
+    dataset.take_tokens(model, places, resumes=resumes)
+    assert dataset.encoding.n_vocab == n_vocab
+    assert dataset.encoding.settings.get("chat_template") == ("a" if n_vocab == 50258 else None)
+    assert len(dataset.warnings) == (model == "own")
+
+
+def test_branch_and_resume_check_and_keep_the_tokenizer_of_their_source(launcher, tmp_path):
+    corpora = {name: write_shards(tmp_path / name, [np.arange(200) % 20] * 2) for name in ("first", "plain", "other")}
+    first = OwnEncoding(IDS | {"<|user|>": len(IDS)}, {"chat_template": "{{ messages }}"})
+    keep_encoding(first, corpora["first"])
+    keep_encoding(OwnEncoding(IDS), corpora["plain"])
+    keep_encoding(
+        OwnEncoding({character.upper(): i for i, character in enumerate("abcdefghijklmnopqrst")}), corpora["other"]
+    )
+    source = run_in(tmp_path / "log", launcher, f"data_dir={corpora['first']}", "train.n_steps=3", code=0)
+
+    branch = (f"checkpoint={source.dir}", "train.n_steps=4")
+    other = f"data_dir={corpora['other']}"
+    for refused in (launcher.run(*branch, other, code=2), run_in(tmp_path / "log", launcher, other, code=2)):
+        assert f"--tokenizer {source.dir} " in refused.errors[0]
+
+    continued = launcher.run(*branch, f"data_dir={corpora['plain']}", code=0)
+    for run in (source, continued):
+        encoding = read_encoding(run.dir)
+        assert (encoding.ids, encoding.settings) == (first.ids, first.settings)

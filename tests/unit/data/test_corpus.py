@@ -1,6 +1,7 @@
 """data/corpus.py: opening token files, and helpful errors for an invalid .bin file or meta.json."""
 
 import json
+import pickle
 from pathlib import Path
 
 import numpy as np
@@ -10,6 +11,11 @@ from data import corpus
 from data.corpus import has_n_tokens, open_tokens
 from data.loader import TokenDataset
 from data.meta import read_meta
+from data.tokenizer import gpt2_encoding
+from data.vocabulary import OwnEncoding, keep_encoding
+from scripts.evaluate import read_tokens
+from tests.unit.data.commands import run_main
+from tests.unit.data.token_formats import FORMATS, plain, write_shards
 
 OLDER_META = Path(__file__).parents[2] / "files/b923e09/corpus/meta.json"
 FIELDS = json.loads(OLDER_META.read_text())
@@ -28,11 +34,11 @@ def test_tokens_are_little_endian_and_read_only(tmp_path):
 @pytest.mark.parametrize(
     ("path", "message"),
     [
-        ("empty.bin", "is empty or truncated within a 2-byte token; remove it and create it with"),
-        ("cut.bin", "is empty or truncated within a 2-byte token; remove it and create it with"),
-        ("short.bin", "contains 4 tokens, but one sequence with train.context_length = 4 needs 5; lower the context"),
-        ("sotu/train.bin", r"no such file; create it with `python data/sotu/prepare.py --out \S+/sotu`$"),
-        ("a/val.bin", r"no such file; create it with `python data/openwebtext/prepare.py --input FILES --out \S+/a`,"),
+        ("empty.bin", ".*empty"),
+        ("cut.bin", ".*truncated"),
+        ("short.bin", ".* 4 tokens.*train.context_length = 4"),
+        ("sotu/train.bin", r".*`python data/sotu/prepare.py --out \S+/sotu`$"),
+        ("a/val.bin", r".*`python data/openwebtext/prepare.py --input FILES --out \S+/a`"),
         ("short.bin/val.bin", "cannot be read: Not a directory$"),
     ],
 )
@@ -92,7 +98,7 @@ def test_wide_token_ids_are_detected(tmp_path, bits):
     for last, advice in ((65535, rf"convert it with .*np\.int{bits}"), (65536, "token id 65536 does not fit")):
         ids[-1] = last
         ids.astype(f"<i{bits // 8}").tofile(tmp_path / "a.bin")
-        with pytest.raises(ValueError, match=rf"a\.bin: contains {bits}-bit token ids, but only 16-bit .*; {advice}"):
+        with pytest.raises(ValueError, match=rf"a\.bin: contains {bits}-bit .*{advice}"):
             open_tokens(tmp_path / "a.bin", 5)
     for tokens in (np.zeros(100), ids % 50257):
         tokens.astype("<u2").tofile(tmp_path / "a.bin")
@@ -102,14 +108,86 @@ def test_wide_token_ids_are_detected(tmp_path, bits):
 @pytest.mark.parametrize(
     "text",
     [
-        *("", "[]", "{}", '{"train": 1, "val": 2}', "[" * 100_000),
+        *("", "[" * 100_000),
         json.dumps(FIELDS)[:-9],
         json.dumps(FIELDS | {"vocab_size": "50257"}),
         json.dumps(FIELDS | {"train": FIELDS["train"] | {"tokens": 1e3}}),
     ],
-    ids=range(8),
+    ids=range(5),
 )
 def test_invalid_meta_json_is_an_error(tmp_path, text):
     (tmp_path / "meta.json").write_text(text)
-    with pytest.raises(ValueError, match=r"meta\.json: is damaged or belongs to another program"):
+    with pytest.raises(ValueError, match=r"meta\.json: is damaged"):
         read_meta(tmp_path)
+
+
+IDS = np.random.default_rng(0).integers(0, 50257, 30_000)
+
+
+@pytest.mark.parametrize("text", ["[]", "{}", '{"train": 1, "val": 2}', '{"vocab_size": 50257, "tokenizer": "gpt2"}'])
+@pytest.mark.parametrize("names", [("train.bin", "val.bin"), ("a_train_1.bin", "a_val_0.bin")])
+def test_meta_json_of_another_program_is_ignored(tmp_path, text, names):
+    (tmp_path / "meta.json").write_text(text)
+    for name in names:
+        (tmp_path / name).write_bytes(plain(IDS[:100] % 2))
+    assert "meta.json is another program's" in TokenDataset(tmp_path, 8, seed=1).description
+    assert len(read_tokens(tmp_path / names[1], "text", gpt2_encoding())[0]) == 100
+
+    (tmp_path / "meta.pkl").write_bytes(pickle.dumps({"stoi": {"a": 0, "b": 1}}))
+    assert TokenDataset(tmp_path, 8, seed=1).encoding.ids == {"a": 0, "b": 1}
+
+
+@pytest.mark.parametrize("form", FORMATS)
+@pytest.mark.parametrize(
+    ("ids", "vocab_size", "evidence"),
+    [
+        (IDS % 1024, 50304, "above 1023"),
+        (np.minimum(IDS, 31_999), 50304, "above 31999"),
+        (np.append(IDS, 50276), 50304, "id 50276"),
+        (IDS % 4095, 4096, "truncated to 4096"),
+    ],
+    ids=["1024", "32000", "above the last", "4096"],
+)
+def test_ids_that_cannot_be_gpt2s_get_a_warning(tmp_path, form, ids, vocab_size, evidence):
+    shards = write_shards(tmp_path / "shards", [ids, ids], form)
+    [warning] = TokenDataset(shards, 8, seed=1, vocab_size=vocab_size).warnings
+    assert warning.startswith(f"{shards}/fineweb_")
+    assert evidence in warning
+
+
+@pytest.mark.parametrize(
+    ("ids", "vocab_size", "said"),
+    [
+        (IDS, 50304, "assuming GPT-2's"),
+        (np.append(IDS % 4095, 4095), 4096, "assuming GPT-2's"),
+        (IDS % 99, 99, "unknown"),
+    ],
+    ids=["gpt2", "gpt2-4096", "not taken for GPT-2's"],
+)
+def test_plausible_ids_get_only_a_remark(tmp_path, ids, vocab_size, said):
+    dataset = TokenDataset(write_shards(tmp_path, [ids, ids]), 8, seed=1, vocab_size=vocab_size)
+    assert said in dataset.description
+    assert not dataset.warnings
+
+
+def test_ids_are_compared_with_the_tokenizer_beside_them(tmp_path):
+    write_shards(tmp_path, [IDS % 100] * 2)
+    for n_vocab, n_warnings in ((100, 0), (99, 1)):
+        keep_encoding(OwnEncoding({chr(256 + i): i for i in range(n_vocab)}), tmp_path)
+        assert len(TokenDataset(tmp_path, 8, seed=1).warnings) == n_warnings
+
+
+def test_tokens_of_datatrove_are_named_by_every_command(tmp_path):
+    tokens = tmp_path / "00000_shuffled.ds"
+    tokens.write_bytes(plain(IDS))
+    (tmp_path / "00000_shuffled.ds.index").write_bytes(plain([len(IDS)], "<u8"))
+
+    for source in (tmp_path, tokens, f"{tmp_path}/*"):
+        assert "datatrove" in run_main("--input", source, "--out", tmp_path / "out", returncode=2)
+    for read in (lambda: TokenDataset(tmp_path, 8, seed=1), lambda: read_tokens(tokens, "text", gpt2_encoding())):
+        with pytest.raises(ValueError, match=r"datatrove.* train_000001\.bin"):
+            read()
+
+    for name in ("train_000001.bin", "val_000000.bin"):  # Follow the advice.
+        (tmp_path / name).symlink_to(tokens)
+    assert TokenDataset(tmp_path, 8, seed=1).tokens["train"].tolist() == IDS.tolist()

@@ -75,7 +75,7 @@ def test_there_may_be_more_shards_than_open_files(tmp_path, concatenated):
     for change, act in (("changed", lambda: os.truncate(last_shard, 1024)), ("removed", last_shard.unlink)):
         act()
         with pytest.raises(TokenError, match=f"^{last_shard}: was {change} during training"):
-            sharded.windows_in_order("train", 362, 1)
+            sharded.make_windows("train", np.array([2896]))
 
 
 @pytest.mark.parametrize("scan_tokens", [3000, 30])
@@ -83,7 +83,7 @@ def test_invalid_token_id_is_reported_with_its_shard(shards, monkeypatch, scan_t
     monkeypatch.setattr("data.loader._SCAN_TOKENS", scan_tokens)
     (shards / "fineweb_train_000002.bin").write_bytes(llm_c([*range(999), 5000]))
     with pytest.raises(TokenError, match=r"fineweb_train_000002\.bin: contains token id 5000"):
-        TokenDataset(shards, 64, 42, vocab_size=3000).windows_in_order("train", 0, 45)
+        list(TokenDataset(shards, 64, 42, vocab_size=3000).evaluation("train", None, 46))
 
 
 def test_identity_follows_the_contents_and_not_the_place(shards, tmp_path):
@@ -116,25 +116,25 @@ def test_other_names_of_splits_are_found(tmp_path, train, val):
 
 def test_missing_shards_are_counted(tmp_path):
     shards = write_shards(tmp_path / "shards", np.split(IDS, 10))
-    assert not TokenDataset(shards, 8, 42).warnings
+    assert not TokenDataset(shards, 8, 42, vocab_size=3000).warnings
 
     for number in (2, 5, 6):
         (shards / f"fineweb_train_00000{number}.bin").unlink()
-    [warning] = TokenDataset(shards, 8, 42).warnings
+    [warning] = TokenDataset(shards, 8, 42, vocab_size=3000).warnings
     assert warning.endswith("fineweb_train_*.bin: 3 shards are missing, the first after fineweb_train_000001.bin")
 
 
 def test_shards_that_state_their_number_reveal_missing_last_ones(tmp_path):
     for name in ("val.bin", "train-00000-of-00003.bin", "train-00001-of-00003.bin"):
         (tmp_path / name).write_bytes(plain(IDS))
-    [warning] = TokenDataset(tmp_path, 8, 42).warnings
+    [warning] = TokenDataset(tmp_path, 8, 42, vocab_size=3000).warnings
     assert "1 shard is missing" in warning
 
 
 @pytest.mark.parametrize("form", FORMATS)
 def test_preallocated_file_whose_download_has_stopped_gets_a_warning(tmp_path, form):
     shards = write_shards(tmp_path / "shards", [IDS, IDS, [*IDS, *[0] * 10_000], [*IDS, *[0] * 1000]], form)
-    [warning] = TokenDataset(shards, 8, 42).warnings
+    [warning] = TokenDataset(shards, 8, 42, vocab_size=3000).warnings
     assert re.search(r"fineweb_train_000002\.\w+: ends in at least 8,192 zeros", warning)
 
 
@@ -205,5 +205,5 @@ def test_invalid_directory_gets_a_helpful_error(shards, name, content, message):
 
 def test_shard_behind_a_broken_link_is_not_skipped(shards):
     (shards / "fineweb_train_000004.bin").symlink_to("purged")
-    with pytest.raises(ValueError, match=r"000004\.bin is a symbolic link to \S+purged, which does not exist"):
+    with pytest.raises(ValueError, match=r"000004\.bin is a link to \S+purged, which does not exist"):
         TokenDataset(shards, 8, 42)

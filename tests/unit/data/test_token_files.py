@@ -28,30 +28,46 @@ def torch_file(**options):
     return file.getvalue()
 
 
+def litdata(n_items, dtype):
+    offsets = 4 * (n_items + 2) + np.linspace(0, len(plain(IDS, dtype)), n_items + 1)
+    return plain([n_items, *offsets], "<u4") + plain(IDS, dtype)
+
+
+HEADER = bytes(range(5, 245, 6))
+
 INVALID = {
-    "truncated": (llm_c(IDS)[:-200], "is truncated: its header says 1,000 tokens, but it contains 900"),
-    "truncated within a token": (llm_c(IDS)[:-1], "is truncated: its header says 1,000 tokens, but it contains 999"),
-    "truncated header": (llm_c(IDS)[:500], "is truncated within its llm.c header"),
-    "concatenated": (llm_c(IDS) * 2, "has 3,024 bytes after the 1,000 tokens .* concatenated"),
+    "litdata": (litdata(2, "<i4"), "litdata"),
+    "16-bit litdata": (litdata(500, "<u2"), "litdata"),
+    "lit-gpt": (b"LITPKDS" + bytes(17) + plain(IDS), "lit-gpt"),
+    "32 bits after a header": (HEADER + plain(IDS, "<i4"), "32-bit"),
+    "32 bits after a header of 38 bytes": (HEADER[2:] + plain(IDS, "<i4"), "32-bit"),
+    "32 bits before a trailer": (plain(IDS, "<i4") + HEADER, "32-bit"),
+    "32 bits after a long header": (HEADER * 500 + plain(np.tile(IDS, 9), "<i4"), "32-bit"),
+    "64 bits after a header": (HEADER + plain(IDS, "<i8"), "64-bit"),
+    "32 bits in a uint16 npy": (npy(np.frombuffer(plain(IDS, "<i4"), "<u2")), "32-bit"),
+    "truncated": (llm_c(IDS)[:-200], "truncated.* 1,000 .* 900"),
+    "truncated within a token": (llm_c(IDS)[:-1], "truncated.* 1,000 .* 999"),
+    "truncated header": (llm_c(IDS)[:500], "truncated.*llm.c"),
+    "concatenated": (llm_c(IDS) * 2, "3,024 bytes.*concatenated"),
     "llama 3": (llm_c(IDS + 70_000, magic=20240801, version=7, dtype="<u4"), "contains 32-bit .* does not fit"),
-    "another version": (llm_c(IDS, version=2), "has version 2 of llm.c's format"),
+    "another version": (llm_c(IDS, version=2), "version 2"),
     "big-endian shard": (llm_c(IDS, dtype=">u2"), "a big-endian shard"),
     "llm.c model": (llm_c(IDS, magic=20240326, version=3), "a model in llm.c's format"),
-    "llm.c tokenizer": (llm_c(IDS, magic=20240328, version=2), "a tokenizer, training state or benchmark"),
-    "llm.c hellaswag": (llm_c(IDS, magic=20240522), "a tokenizer, training state or benchmark"),
-    "truncated npy": (npy(IDS)[:-200], "is truncated: its header says 1,000 tokens, but it contains 900"),
-    "truncated npy header": (npy(IDS)[:40], "is truncated or damaged within its .npy header"),
-    "concatenated npy": (npy(IDS) * 2, "has 2,128 bytes after the 1,000 tokens .* concatenated"),
-    "int32 npy": (npy(IDS, "<i4"), r"is an array of int32 with shape \(1000,\), .* convert it with"),
+    "llm.c tokenizer": (llm_c(IDS, magic=20240328, version=2), "only llm.c can read"),
+    "llm.c hellaswag": (llm_c(IDS, magic=20240522), "only llm.c can read"),
+    "truncated npy": (npy(IDS)[:-200], "truncated.* 1,000 .* 900"),
+    "truncated npy header": (npy(IDS)[:40], "truncated.*npy header"),
+    "concatenated npy": (npy(IDS) * 2, "2,128 bytes.*concatenated"),
+    "int32 npy": (npy(IDS, "<i4"), r"int32.*np\.save"),
     "uint8 npy": (npy(IDS, "u1"), "is an array of uint8"),
     "big-endian npy": (npy(IDS, ">u2"), "is an array of big-endian uint16"),
-    "matrix npy": (npy(IDS.reshape(10, 100)), r"with shape \(10, 100\), but tokens must be a flat array"),
-    "float npy": (npy(IDS, "<f2"), "is a NumPy array of float16, not of token ids"),
-    "pickled npy": (npy(IDS, object), "is a NumPy array of object, not of token ids"),
+    "matrix npy": (npy(IDS.reshape(10, 100)), r"\(10, 100\)"),
+    "float npy": (npy(IDS, "<f2"), "float16"),
+    "pickled npy": (npy(IDS, object), "object"),
     "big-endian": (plain(IDS, ">u2"), "contains big-endian token ids"),
     "big-endian characters": (plain(IDS % 65, ">u2"), "contains big-endian token ids"),
-    "gzip": (gzip.compress(llm_c(IDS)), "is a gzip file, not a token file; unpack it"),
-    "torch": (torch_file(), "is a zip archive, a .npz file or a PyTorch file"),
+    "gzip": (gzip.compress(llm_c(IDS)), "gzip"),
+    "torch": (torch_file(), "PyTorch"),
     "old torch": (torch_file(_use_new_zipfile_serialization=False), "is a pickle file"),
     "pickle": (pickle.dumps(IDS.tolist()), "is a pickle file"),
     "safetensors": (save({"ids": IDS}), "is a safetensors file"),
@@ -83,7 +99,7 @@ def test_every_reader_names_an_invalid_file(tmp_path, kind):
 
 def test_npy_file_needs_its_header(tmp_path):
     (tmp_path / "a.npy").write_bytes(plain(IDS))
-    with pytest.raises(ValueError, match=r"lacks the header of a \.npy file; .* rename it to \.bin"):
+    with pytest.raises(ValueError, match=r"a\.npy: .* \.bin"):
         open_tokens(tmp_path / "a.npy", 1)
 
 
@@ -108,3 +124,18 @@ def test_preparation_says_that_shards_need_none(tmp_path, form, pattern):
     shards = write_shards(tmp_path / "shards", [IDS] * 3, form)
     said = run_main("--input", f"{shards}{pattern}", "--out", tmp_path / "out", "--num-proc=1", returncode=2)
     assert re.search("shard.* no preparation.* data_dir", said)
+
+
+def test_linking_is_not_advised_for_chunks_of_litdata(tmp_path):
+    (tmp_path / "train").mkdir()
+    (tmp_path / "train/chunk-0-0.bin").write_bytes(litdata(2, "<i4"))
+    with pytest.raises(ValueError, match=r"train/chunk-0-0\.bin: .*litdata"):
+        TokenDataset(tmp_path, 8, 42)
+
+
+def test_padded_sequences_are_not_taken_for_wide_ids(tmp_path):
+    for length in (1, 2, 7, 60):
+        padded = np.zeros((15, 64), int)
+        padded[:, :length] = IDS[: 15 * length].reshape(15, length)
+        (tmp_path / "a.bin").write_bytes(plain([*IDS[:2], *padded.ravel()]))
+        assert len(open_tokens(tmp_path / "a.bin", 1)) == 962

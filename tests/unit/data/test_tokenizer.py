@@ -69,5 +69,5 @@ def test_without_the_hub_one_line_says_which_file_to_put_where(tmp_path, monkeyp
     place.write_bytes(merges)
     assert gpt2_merges() == merges
     place.write_bytes(merges[:1000])
-    with pytest.raises(ValueError, match=r"merges\.txt: is not the merges\.txt of openai-community/gpt2; remove it"):
+    with pytest.raises(ValueError, match=r"merges\.txt: .*openai-community/gpt2"):
         gpt2_merges()

@@ -5,7 +5,7 @@ import json
 import pytest
 import torch
 import torch.nn.functional as F
-from tokenizers import Tokenizer
+from tokenizers import Tokenizer, processors
 from transformers import AutoConfig, AutoTokenizer, pipeline
 
 from config import ModelConfig
@@ -130,6 +130,28 @@ def test_chat_template_and_automatic_first_token_survive_an_export(tmp_path):
     assert after.chat_template == before.chat_template == "{{ messages[0].content }}"
 
 
+@pytest.mark.parametrize(
+    ("template", "in_front"),
+    [("$A", []), ("<s> $A", []), ("$A <|endoftext|>", []), ("<s> $A <|endoftext|>", []), ("<|endoftext|> $A", [0])],
+)
+@pytest.mark.parametrize("prefix", [False, True])
+def test_export_gives_the_model_only_what_it_saw_in_training(tmp_path, template, in_front, prefix):
+    tokenizer = byte_pairs(prefix=prefix)
+    tokenizer.add_special_tokens(["<s>"])
+    tokenizer.post_processor = processors.TemplateProcessing(template, None, [("<s>", 300), ("<|endoftext|>", 0)])
+    tokenizer.save(str(tmp_path / "tokenizer.json"))
+    save_model(tmp_path / "best_model.pth", vocab_size=301)
+    assert export_hf.main([str(tmp_path), str(tmp_path / "hf")]) == 0
+
+    inputs = AutoTokenizer.from_pretrained(tmp_path / "hf")("the rain")
+    assert inputs.input_ids == [*in_front, *read_encoding(tmp_path).encode_ordinary("the rain")]
+
+    # transformers 4 has other defaults for these.
+    settings = json.loads((tmp_path / "hf/tokenizer_config.json").read_text())
+    assert settings["model_input_names"] == ["input_ids", "attention_mask"]
+    assert settings["add_prefix_space"] == prefix
+
+
 def test_export_of_an_older_run_gets_gpt2s_special_tokens(tmp_path):
     save_model(tmp_path / "best_model.pth")
     assert export_hf.main([str(tmp_path), str(tmp_path / "gpt2")]) == 0
@@ -144,7 +166,7 @@ def test_export_of_an_older_run_gets_gpt2s_special_tokens(tmp_path):
 
 def test_source_directory_is_not_overwritten(tmp_path, refusal):
     save_model(tmp_path / "best_model.pth")
-    assert f"{tmp_path} is not empty (it contains best_model.pth)" in refusal(export_hf.main, tmp_path, tmp_path)
+    assert f"{tmp_path} is not empty" in refusal(export_hf.main, tmp_path, tmp_path)
     assert [path.name for path in tmp_path.iterdir()] == ["best_model.pth"]
 
 

@@ -1,5 +1,7 @@
 """scripts/sample.py on a small untrained model."""
 
+import sys
+
 import pytest
 import torch
 
@@ -50,3 +52,21 @@ def test_streaming_prints_whole_characters_and_honors_stop(
 )
 def test_invalid_input_gives_a_one_line_error(refusal, arguments, message):
     assert message in refusal(sample.main, *arguments)
+
+
+def test_marker_in_a_prompt_is_the_end_of_text_token(tmp_path, monkeypatch):
+    save_model(tmp_path / "best_model.pth")
+    prompts = []
+    monkeypatch.setattr("model.GPT.generate", lambda _, ids, *__, **___: prompts.append(ids[0].tolist()) or [])
+    for prompt in ("a<|endoftext|>", "<|endoftext|>a<|endoftext|>"):
+        assert sample.main([str(tmp_path), "--prompt", prompt]) == 0
+    assert prompts == [[50256, 64, 50256]] * 2
+
+
+def test_control_characters_reach_a_pipe_but_not_a_terminal(tmp_path, capsys, monkeypatch):
+    save_model(tmp_path / "best_model.pth")
+    monkeypatch.setattr("model.GPT.generate", lambda *_, **__: gpt2_encoding().encode("\x1b[2J\n"))
+    for is_terminal, expected in ((False, "\x1b[2J\n\n"), (True, "\\x1b[2J\n\n")):
+        monkeypatch.setattr(sys.stdout, "isatty", lambda is_terminal=is_terminal: is_terminal)
+        assert sample.main([str(tmp_path)]) == 0
+        assert capsys.readouterr().out == expected

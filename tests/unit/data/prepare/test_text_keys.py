@@ -2,14 +2,18 @@
 
 import csv
 import json
+import math
 import pickle
+import re
 from unittest.mock import Mock
 
+import datasets
 import numpy as np
 import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
+from data.loader import TokenDataset
 from data.prepare.sources import hub_dataset, local_files
 from data.tokenizer import gpt2_encoding
 from tests.unit.data.commands import run_main
@@ -89,3 +93,72 @@ def test_preparation_starts_over_when_a_key_is_added(tmp_path):
     run_main(*arguments, *(f"--text-key={key}" for key in KEYS))
     tokens = np.concatenate([np.fromfile(tmp_path / f"out/{split}.bin", "<u2") for split in ("train", "val")])
     assert sorted(gpt2_encoding().decode(tokens.tolist()).split("<|endoftext|>")) == ["", *sorted(DOCUMENTS)]
+
+
+@pytest.mark.parametrize("extension", [".json", ".jsonl", ".csv", ".parquet", ".arrow"])
+def test_nan_is_left_out_like_null(tmp_path, extension):
+    path = write_rows(tmp_path / f"a{extension}", [ROWS[2] | {"input": math.nan}])
+    assert documents_of(local_files([path], KEYS)) == DOCUMENTS[2:]
+
+
+@pytest.mark.parametrize("cell", ["NaN", "NA", "<NA>", "NULL", "#N/A", "\\N"])
+def test_missing_cell_of_a_table_is_left_out(tmp_path, cell):
+    path = write_rows(tmp_path / "a.csv", [ROWS[2] | {"input": cell}, ROWS[2] | {"input": f"{cell}?"}])
+    assert documents_of(local_files([path], KEYS)) == [DOCUMENTS[2], f"Add one, and one.\n{cell}?\nTwo."]
+
+
+@pytest.mark.parametrize(("value", "warns"), [("nan", True), ("None", True), ("Nantes", False)])
+def test_missing_value_that_is_already_a_string_gets_a_warning(tmp_path, value, warns):
+    path = write_rows(tmp_path / "a.jsonl", [ROWS[0] | {"input": value}] * 9)
+    said = run_main("--input", path, "--out", tmp_path / "out", *(f"--text-key={key}" for key in KEYS))
+    assert bool(re.search(f'warning: .*"{value}"', said)) == warns
+
+
+@pytest.mark.parametrize("extension", [".json", ".jsonl", ".parquet", ".arrow"])
+@pytest.mark.parametrize(("key", "speaker", "text"), [("messages", "role", "content"), ("chat", "from", "value")])
+def test_advice_for_chats_gives_their_text(tmp_path, monkeypatch, extension, key, speaker, text):
+    """The prompt is a string too, but training on it would leave out the answer."""
+    monkeypatch.chdir(tmp_path)
+    rows = [{"prompt": "Who is it?", key: [{speaker: "a", text: "Who is it?"}, {speaker: "b", text: "Me."}]}]
+    error = run_main("--input", write_rows(tmp_path / f"a{extension}", rows), "--out", tmp_path / "out", returncode=2)
+    assert not re.search("--text-key|--skip-bad", error)
+
+    eval(error[error.index("dataset.map") :], {"dataset": datasets.Dataset.from_list(rows)})
+    assert documents_of(local_files(["chats.jsonl"], "text")) == ["a: Who is it?\nb: Me."]
+
+
+def test_advice_for_a_tokenized_dataset_gives_its_tokens(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    dataset = datasets.Dataset.from_dict({"input_ids": [[5, 6], [7]], "attention_mask": [[1, 1], [1]]})
+    dataset.save_to_disk("saved")
+    with pytest.raises(ValueError, match=r"saved/train\.bin: .*input_ids"):
+        TokenDataset("saved", 8, seed=0)
+
+    error = run_main("--input=saved", "--out=out", cwd=".", returncode=2)
+    assert not re.search("--text-key|--skip-bad", error)
+    eval(re.search(r"np\.concatenate.*'train.bin'\)", error)[0], {"np": np, "dataset": dataset})
+    assert np.fromfile("train.bin", "<u2").tolist() == [5, 6, 7]
+
+
+def documents_in(out, encoding):
+    tokens = np.concatenate([np.fromfile(out / f"{split}.bin", "<u2") for split in ("train", "val")])
+    pieces = np.split(tokens, np.flatnonzero(tokens == encoding.eot_token) + 1)
+    return sorted(encoding.decode(piece[:-1].tolist()) for piece in pieces[:-1])
+
+
+@pytest.mark.parametrize("extension", [".json", ".jsonl", ".csv", ".parquet", ".arrow", ".txt"])
+def test_marker_is_the_end_of_text_token_in_every_format(tmp_path, extension):
+    text = "Who is it?<|endoftext|>Me.<|endoftext|>"
+    path = tmp_path / f"a{extension}"
+    if extension == ".txt":
+        path.write_text(f"{text}\n" * 9)
+    else:
+        write_rows(path, [{"text": text}] * 9)
+
+    assert "warning" not in run_main("--input", path, "--lines", "--out", tmp_path / "out")
+    assert documents_in(tmp_path / "out", gpt2_encoding()) == ["Me."] * 9 + ["Who is it?"] * 9
+
+
+def test_end_marker_of_another_tokenizer_gets_a_warning(tmp_path):
+    path = write_rows(tmp_path / "a.jsonl", [{"text": "The ferry leaves.</s>"}] * 9)
+    assert re.search("warning: .*</s>", run_main("--input", path, "--out", tmp_path / "out"))

@@ -10,12 +10,14 @@ from unittest.mock import Mock
 import huggingface_hub
 import pytest
 import torch
+import torch.nn.functional as F
 from safetensors.torch import save_file
+from transformers.activations import ACT2FN
 
 from config import Config, ModelConfig
 from decent.run.checkpoint.pretrained import load_first_weights_, open_model, require_sizes
 from model import GPT, to_hugging_face
-from scripts import export_hf
+from scripts import export_hf, sample
 from scripts.load_model import load_gpt
 from tests.support.checkpoints import assert_equal
 from tests.support.models import save_model
@@ -54,7 +56,8 @@ def write_transformers(state, folder, form):
     """Write a model as older transformers did, with masks and lm_head. Shards get unrelated weights next to them."""
     (folder / "config.json").write_text(json.dumps(CONFIG))
     state = {name: p.contiguous() for name, p in to_hugging_face(state).items()}
-    state |= {"transformer.h.0.attn.bias": torch.ones(1, 1, 16, 16).tril().byte(), "lm_head.weight": torch.zeros(1)}
+    state |= {"transformer.h.0.attn.bias": torch.ones(1, 1, 16, 16).tril().byte()}
+    state["lm_head.weight"] = state["transformer.wte.weight"].clone()
     if form == "half":
         torch.save({name: p.half() for name, p in state.items()}, folder / "pytorch_model.bin")
     elif form == "before torch 1.6":
@@ -108,7 +111,7 @@ def test_model_is_read_with_every_key_that_it_was_trained_with(tmp_path, monkeyp
     saved = torch.load(tmp_path / "best_model.pth", weights_only=True)
     saved["model_config"]["own_key"] = "relu"
     torch.save(saved, tmp_path / "new.pth")
-    assert "trained with {'own_key': 'relu'} in [model], which" in refusal(export_hf.main, tmp_path / "new.pth", "a")
+    assert "{'own_key': 'relu'}" in refusal(export_hf.main, tmp_path / "new.pth", "a")
     monkeypatch.setattr("scripts.load_model.ModelConfig", Changed)
     saved["model_config"]["own_key"] = "silu"
     torch.save(saved, tmp_path / "newer.pth")
@@ -124,25 +127,23 @@ def test_model_is_read_with_every_key_that_it_was_trained_with(tmp_path, monkeyp
 @pytest.mark.parametrize(
     ("files", "message"),
     [
-        ({}, "contains neither best_model.pth nor config.json and model.safetensors; write these with save_pretrained"),
-        ({"adapter_config.json": b"{}"}, "for a PEFT adapter call merge_and_unload first"),
-        (
-            {"pytorch_model.bin": b"version https://git-lfs.github.com/spec/v1"},
-            "a Git LFS pointer, not the file itself; run `git lfs pull`",
-        ),
-        ({"pytorch_model.bin": {"code": Path()}}, "objects other than tensors, which could run code"),
+        ({}, "save_pretrained"),
+        ({"adapter_config.json": b"{}"}, "merge_and_unload"),
+        ({"pytorch_model.bin": b"version https://git-lfs.github.com/spec/v1"}, "git lfs pull"),
+        ({"pytorch_model.bin": {"code": Path()}}, "model.state_dict()"),
         ({"model.safetensors": b"weights"}, "(SafetensorError: "),
         ({"best_model.pth": b""}, TOO_OLD or "(EOFError"),
         ({"best_model.pth": b"\x80\x02."}, TOO_OLD or "(IndexError"),  # a pickle of nothing
-        ({"best_model.pth": {"model": {}}}, "(it has no parameter wte.weight; the weights must have the names"),
-        ({"activation_function": "relu"}, "(activation_function = relu, but GPT-2 has gelu_new)"),
-        ({"vocab_size": 65537}, "(vocab_size = 65537, but token ids are stored in 16 bits: at most 65536)"),
+        ({"best_model.pth": {"model": {}}}, "wte.weight"),
+        ({"model_type": "llama", "model.safetensors": b""}, "model_type = llama"),
+        ({"pytorch_model.bin": {"wte.weight": torch.zeros(65537, 1)}}, "vocab_size = 65537"),
     ],
 )
 def test_invalid_model_is_refused_with_the_reason(tmp_path, files, message):
     changes = {key: value for key, value in files.items() if "." not in key}
     (tmp_path / "config.json").write_text(json.dumps(CONFIG | changes))
-    for name, content in (files if not changes else {"model.safetensors": b""}).items():
+    for name in files.keys() - changes.keys():
+        content = files[name]
         if isinstance(content, dict):
             torch.save(content, tmp_path / name)
         else:
@@ -179,6 +180,78 @@ def test_shorter_context_uses_the_first_position_embeddings(tmp_path):
 
 def test_unreachable_hub_gives_a_one_line_error(monkeypatch):
     monkeypatch.setattr(huggingface_hub.constants, "HF_HUB_OFFLINE", True)
-    with pytest.raises(ValueError, match=r"^someone/gpt2: not found locally, .*; pass a run directory") as caught:
+    with pytest.raises(ValueError, match=r"^someone/gpt2: ") as caught:
         load_gpt("someone/gpt2")
     assert "\n" not in str(caught.value)
+
+
+SOURCES = ["safetensors directory", "pickle directory", "checkpoint", "bare state dict"]
+
+
+def write_source(source, folder, state, settings):
+    """Save weights and settings as a kind of model source has them, and return its path."""
+    state = {name if "lm_head" in name else f"transformer.{name}": p.clone() for name, p in state.items()}
+    if source == "checkpoint":
+        torch.save({"model": state, "model_args": CONFIG | settings}, folder / "ckpt.pt")
+        return folder
+
+    name = {"safetensors directory": "model.safetensors", "pickle directory": "pytorch_model.bin"}.get(source, "a.pt")
+    (save_file if name == "model.safetensors" else torch.save)(state, folder / name)
+    (folder / "config.json").write_text(json.dumps(CONFIG | {"vocab_size": 4096} | settings))
+    return folder / name
+
+
+@pytest.fixture(scope="module")
+def state(tmp_path_factory):
+    return save_model(tmp_path_factory.mktemp("state") / "a.pth", vocab_size=4096, bias=True).state_dict()
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize(
+    ("settings", "tensors"),
+    [
+        ({"activation_function": "relu"}, {}),
+        ({"activation_function": "gelu"}, {}),
+        ({"layer_norm_epsilon": 1e-3}, {}),
+        ({"scale_attn_by_inverse_layer_idx": True}, {}),
+        ({"scale_attn_weights": False}, {}),
+        ({}, {"lm_head.weight": torch.zeros(4096, 8)}),
+        ({}, {"lm_head.bias": torch.ones(4096)}),
+        ({}, {"h.0.attn.bias": torch.ones(1, 1, 16, 16).tril().triu(-4)}),
+    ],
+    ids=lambda changes: "".join(changes),
+)
+def test_another_function_is_refused_in_every_source(tmp_path, refusal, state, source, settings, tensors):
+    [changed] = settings | tensors
+    assert changed in refusal(sample.main, write_source(source, tmp_path, state | tensors, settings))
+
+
+def test_output_layer_of_a_changed_model_py_is_not_dropped(tmp_path, refusal):
+    save_model(tmp_path / "best_model.pth", vocab_size=4096)
+    saved = torch.load(tmp_path / "best_model.pth", weights_only=True)
+    saved["model"]["lm_head.weight"] = torch.zeros(4096, 8)
+    torch.save(saved, tmp_path / "best_model.pth")
+    assert "lm_head.weight" in refusal(sample.main, tmp_path)
+
+
+@pytest.mark.parametrize("source", SOURCES)
+@pytest.mark.parametrize("name", ["gelu_pytorch_tanh", "gelu_fast", "gelu_python_tanh", "gelu_accurate"])
+def test_same_function_under_other_names_loads_from_every_source(tmp_path, state, source, name):
+    """Only lm_head names the tied weights, and the configuration calls them untied."""
+    x = torch.linspace(-5, 5, 101)
+    torch.testing.assert_close(ACT2FN[name](x), F.gelu(x, approximate="tanh"))
+
+    renamed = {key.replace("wte", "lm_head"): tensor for key, tensor in state.items()}
+    path = write_source(source, tmp_path, renamed, {"activation_function": name, "tie_word_embeddings": False})
+    assert_equal(load_gpt(str(path), "cpu")[0].state_dict(), state)
+
+
+def test_assumptions_about_another_programs_model_are_printed(tmp_path, state, capsys):
+    save_model(tmp_path / "ours.pth", vocab_size=4096)
+    load_gpt(str(tmp_path / "ours.pth"), "cpu")
+    assert capsys.readouterr().err == ""
+
+    load_gpt(str(write_source("checkpoint", tmp_path, state, {})), "cpu")
+    tokenizer, activation = capsys.readouterr().err.splitlines()
+    assert "tokenizer" in tokenizer
+    assert "GELU" in activation

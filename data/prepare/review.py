@@ -1,0 +1,49 @@
+"""Look at the start of a prepared dataset for signs that its input was not read as the user intended."""
+
+import re
+from pathlib import Path
+
+import numpy as np
+
+from data.corpus import open_tokens
+from data.tokenizer import MARKER, Encoding
+from data.vocabulary import EOS_TOKENS, OwnEncoding
+
+_SAMPLE_TOKENS = 2**16
+
+# A large corpus has almost any string somewhere, so one counts only if at least this share of the documents has it.
+_MIN_SHARE = 0.02
+
+# A missing value that was turned into a string before it reached us, as by pandas' astype(str). It may be a word, too.
+_SPELLED_MISSING_VALUE = re.compile(r"^(?:nan|NaN|NaT|<NA>|None|null|NULL|N/A|\\N)$", re.MULTILINE)
+
+
+def list_warnings(out: Path, encoding: Encoding) -> list[str]:
+    """Return warnings about lost document boundaries and missing values in out/train.bin."""
+    tokens = open_tokens(out / "train.bin", 1)[:_SAMPLE_TOKENS]
+    pieces = np.split(tokens, np.flatnonzero(tokens == encoding.eot_token))
+    documents = [encoding.decode(piece[piece != encoding.eot_token].tolist()) for piece in pieces]
+    min_count = max(2, _MIN_SHARE * len(documents))
+
+    warnings: list[str] = []
+    if encoding.eot_token is None:
+        warnings.append(
+            "the tokenizer has no end-of-text token, so nothing separates the documents; "
+            'if one of its tokens is meant for that, name it in tokenizer_config.json, as in {"eos_token": "<end>"}'
+        )
+
+    known_tokens = encoding.ids if isinstance(encoding, OwnEncoding) else {}
+    for marker in EOS_TOKENS:
+        if marker not in known_tokens and sum(document.count(marker) for document in documents) >= min_count:
+            warnings.append(
+                f"the text contains {marker}, which is not a token of this tokenizer and is spelled out; "
+                f"if it ends a document, replace it with {MARKER} or use the tokenizer that has it"
+            )
+
+    missing_values = [value for document in documents for value in _SPELLED_MISSING_VALUE.findall(document)]
+    if len(missing_values) >= min_count:
+        warnings.append(
+            f'{len(missing_values):,} lines at the start of train.bin are only a word such as "{missing_values[0]}"; '
+            "if those are missing values, write them as null or as empty cells, so that they are left out"
+        )
+    return warnings
