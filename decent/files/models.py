@@ -91,11 +91,12 @@ def count_embeddings(path: Path) -> int | None:
     """Return the number of token embeddings of a model, or None if `path` has no model that reveals it."""
     model_file = find_model_file(path)
 
-    with suppress(OSError, ValueError, LookupError, TypeError):
-        if path.is_dir() and (run_config := _read_run_config(path)):
-            return int(run_config["model"]["vocab_size"])
-        if model_file.is_dir():
-            return int(json.loads((path / CONFIG).read_bytes())["vocab_size"])
+    if path.is_dir():
+        with suppress(LookupError, TypeError):
+            return _read_run_config(path)["model"]["vocab_size"]
+    if model_file.is_dir():
+        with suppress(OSError, ValueError, LookupError, TypeError):
+            return json.loads((path / CONFIG).read_bytes())["vocab_size"]
 
     saved = _peek(model_file)
     for state in (saved, *saved.values()):
@@ -113,14 +114,18 @@ def is_from_train_py(path: Path) -> bool:
 
 def list_vocabularies(path: Path) -> list[Path]:
     """Return the files and directories that may hold a model's tokenizer: the model's first, then its dataset's."""
-    path = path.resolve()
+    # A run's checkpoint directory may be a link to another disk, which has no tokenizer.
+    path = Path(os.path.abspath(path)) if _read_run_config(path) else path.resolve()
     run_dir = _find_run_directory(path)
     model_file = find_model_file(path)
 
-    # A run's best_model.pth has a copy of the tokenizer beside it, which is faster to read. In any other directory,
-    # such a tokenizer may be another model's.
+    # A run's best_model.pth holds the same tokenizer as its directory, which can be read without torch. In any other
+    # directory, the tokenizer may be another model's.
     is_run = path == run_dir and _read_run_config(path)
     places = [path, model_file] if is_run else [model_file, path, run_dir]
+
+    if re.fullmatch(r"checkpoint-\d+", run_dir.name):  # transformers' Trainer writes these into its output directory.
+        places.append(run_dir.parent)
 
     # A prepared dataset may have been prepared again since. Runs on it keep a copy of its tokenizer.
     places += [dataset for dataset in _guess_datasets(model_file) if not _is_prepared(dataset)]

@@ -301,6 +301,23 @@ def test_tokenizer_of_a_parent_directory_is_not_taken(tmp_path):
         encoding_of_model(f"{tmp_path}/empty")
 
 
+def test_checkpoint_of_transformers_trainer_has_the_tokenizer_of_its_output_directory(tmp_path):
+    checkpoint = tmp_path / "checkpoint-500"
+    checkpoint.mkdir()
+    save_model(checkpoint / "best_model.pth", vocab_size=64)
+    keep_encoding(OwnEncoding(IDS), tmp_path)
+    assert encoding_of_model(str(checkpoint)).ids == load_gpt(str(checkpoint), "cpu")[1].ids == IDS
+
+
+def test_checkpoint_on_another_disk_has_the_tokenizer_of_its_run(tmp_path):
+    for folder in ("run", "scratch/step-000000001"):
+        (tmp_path / folder).mkdir(parents=True)
+    (tmp_path / "run/checkpoint").symlink_to(tmp_path / "scratch")
+    (tmp_path / "run/config.toml").write_text('data_dir = "gone"')
+    keep_encoding(OwnEncoding(IDS), tmp_path / "run")
+    assert encoding_of_model(f"{tmp_path}/run/checkpoint/step-000000001").ids == IDS
+
+
 def test_tokenizer_of_a_run_is_found_without_reading_its_model(tmp_path, monkeypatch):
     save_model(tmp_path / "best_model.pth", vocab_size=64)
     (tmp_path / "config.toml").write_text('data_dir = "gone"\n[model]\nvocab_size = 64')

@@ -43,6 +43,7 @@ INVALID = {
     "32 bits after a header of 38 bytes": (HEADER[2:] + plain(IDS, "<i4"), "32-bit"),
     "32 bits before a trailer": (plain(IDS, "<i4") + HEADER, "32-bit"),
     "32 bits after a long header": (HEADER * 500 + plain(np.tile(IDS, 9), "<i4"), "32-bit"),
+    "large ids after a header": (HEADER + plain(IDS * 5, "<i4"), "32-bit"),
     "64 bits after a header": (HEADER + plain(IDS, "<i8"), "64-bit"),
     "32 bits in a uint16 npy": (npy(np.frombuffer(plain(IDS, "<i4"), "<u2")), "32-bit"),
     "truncated": (llm_c(IDS)[:-200], "truncated.* 1,000 .* 900"),
@@ -131,6 +132,11 @@ def test_linking_is_not_advised_for_chunks_of_litdata(tmp_path):
     (tmp_path / "train/chunk-0-0.bin").write_bytes(litdata(2, "<i4"))
     with pytest.raises(ValueError, match=r"train/chunk-0-0\.bin: .*litdata"):
         TokenDataset(tmp_path, 8, 42)
+
+
+def test_characters_between_spaces_are_not_taken_for_wide_ids(tmp_path):
+    (tmp_path / "a.bin").write_bytes(plain([[1, 2 + digit] for digit in IDS % 10]))
+    assert len(open_tokens(tmp_path / "a.bin", 1)) == 2000
 
 
 def test_padded_sequences_are_not_taken_for_wide_ids(tmp_path):

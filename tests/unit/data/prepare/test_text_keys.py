@@ -105,6 +105,9 @@ def test_nan_is_left_out_like_null(tmp_path, extension):
 def test_missing_cell_of_a_table_is_left_out(tmp_path, cell):
     path = write_rows(tmp_path / "a.csv", [ROWS[2] | {"input": cell}, ROWS[2] | {"input": f"{cell}?"}])
     assert documents_of(local_files([path], KEYS)) == [DOCUMENTS[2], f"Add one, and one.\n{cell}?\nTwo."]
+    assert "missing values" in run_main(
+        "--input", path, "--out", tmp_path / "out", *(f"--text-key={key}" for key in KEYS)
+    )
 
 
 @pytest.mark.parametrize(("value", "warns"), [("nan", True), ("None", True), ("Nantes", False)])

@@ -15,7 +15,7 @@ from safetensors.torch import save_file
 from transformers.activations import ACT2FN
 
 from config import Config, ModelConfig
-from decent.run.checkpoint.pretrained import load_first_weights_, open_model, require_sizes
+from decent.run.checkpoint.pretrained import load_first_weights_, open_model, read_model, require_sizes
 from model import GPT, to_hugging_face
 from scripts import export_hf, sample
 from scripts.load_model import load_gpt
@@ -212,6 +212,8 @@ def state(tmp_path_factory):
     [
         ({"activation_function": "relu"}, {}),
         ({"activation_function": "gelu"}, {}),
+        ({"model_type": "gpt_bigcode"}, {}),
+        ({"tie_word_embeddings": False}, {}),
         ({"layer_norm_epsilon": 1e-3}, {}),
         ({"scale_attn_by_inverse_layer_idx": True}, {}),
         ({"scale_attn_weights": False}, {}),
@@ -255,3 +257,11 @@ def test_assumptions_about_another_programs_model_are_printed(tmp_path, state, c
     tokenizer, activation = capsys.readouterr().err.splitlines()
     assert "tokenizer" in tokenizer
     assert "GELU" in activation
+
+
+def test_code_and_adapter_that_are_not_applied_are_named(tmp_path, state):
+    write_source("pickle directory", tmp_path, state, {"auto_map": {}})
+    (tmp_path / "adapter_config.json").write_text("{}")
+    code, adapter = read_model(tmp_path).assumptions
+    assert "auto_map" in code
+    assert "adapter" in adapter
