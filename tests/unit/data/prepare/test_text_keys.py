@@ -101,7 +101,7 @@ def test_nan_is_left_out_like_null(tmp_path, extension):
     assert documents_of(local_files([path], KEYS)) == DOCUMENTS[2:]
 
 
-@pytest.mark.parametrize("cell", ["NaN", "NA", "<NA>", "NULL", "#N/A", "\\N"])
+@pytest.mark.parametrize("cell", ["NaN", "NA", " NA", "<NA>", "NULL", "#N/A", "\\N"])
 def test_missing_cell_of_a_table_is_left_out(tmp_path, cell):
     path = write_rows(tmp_path / "a.csv", [ROWS[2] | {"input": cell}, ROWS[2] | {"input": f"{cell}?"}])
     assert documents_of(local_files([path], KEYS)) == [DOCUMENTS[2], f"Add one, and one.\n{cell}?\nTwo."]
