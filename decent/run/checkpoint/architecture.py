@@ -33,12 +33,24 @@ _ALLOWED_VALUES = {
 }
 
 
-def require_gpt2(settings: Mapping[str, Any], weights: Mapping[str, Tensor]) -> None:
-    """Raise a ValueError if a model's settings or buffers show that model.py would compute other logits."""
+def require_gpt2_settings(settings: Mapping[str, Any]) -> None:
+    """Raise a ValueError if a model's settings show that model.py would compute other logits."""
+    # Outside transformers, model_type can mean anything, such as the size.
+    is_from_transformers = "n_positions" in settings or "architectures" in settings
+    if is_from_transformers and settings.get("model_type") not in (None, "gpt2"):
+        raise ValueError(f"model_type = {settings['model_type']}, but only gpt2 is supported")
+
     for key, allowed in _ALLOWED_VALUES.items():
         if settings.get(key) not in (None, *allowed):
             advice = "change that setting if you accept the difference, or have changed model.py to match"
             raise ValueError(f"{key} = {settings[key]}, but GPT-2 has {allowed[0]}; {advice}")
+
+
+def require_gpt2(settings: Mapping[str, Any], weights: Mapping[str, Tensor]) -> None:
+    """Raise a ValueError if a model's settings or buffers show that model.py would compute other logits."""
+    require_gpt2_settings(settings)
+    if settings.get("tie_word_embeddings") is False and "lm_head.weight" not in weights:
+        raise ValueError("tie_word_embeddings = False, but it has no lm_head.weight")
 
     for name, tensor in weights.items():
         is_attention_mask = name.endswith(".attn.bias") and tensor.ndim == 4
@@ -51,4 +63,5 @@ def require_gpt2(settings: Mapping[str, Any], weights: Mapping[str, Tensor]) -> 
 
 
 def names_activation(settings: Mapping[str, Any]) -> bool:
+    """Return whether a model's settings say which activation function it has."""
     return any(settings.get(key) for key in _ACTIVATION_KEYS)
