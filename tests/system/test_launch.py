@@ -9,8 +9,7 @@ import pytest
 
 from scripts.launch import main as launch
 from tests.support.launcher import ROOT, wait_until
-from tests.system.test_local_workers import listening_addresses
-from tests.system.test_netlab import needs_lab
+from tests.support.ports import listening_addresses
 
 LAUNCH = [sys.executable, str(ROOT / "scripts/launch.py"), "--nproc_per_node=2"]
 
@@ -104,7 +103,7 @@ dist.destroy_process_group()
 """
 
 
-@needs_lab
+@pytest.mark.lab
 def test_script_that_calls_torch_directly_listens_on_loopback_only(tmp_path):
     (tmp_path / "plain.py").write_text(PLAIN_TORCH)
     assert listening_addresses(tmp_path, *LAUNCH[1:], "plain.py") == {"127.0.0.1"}

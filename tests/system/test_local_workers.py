@@ -1,13 +1,8 @@
 """The workers of benchmarks and studies listen on loopback only. Each test has a network namespace of its own."""
 
-import subprocess
-import sys
-
 import pytest
 
-from scripts.lab.network import build_lab
-from tests.support.launcher import ROOT
-from tests.system.test_netlab import needs_lab
+from tests.support.ports import listening_addresses
 
 WORKER = """
 import subprocess
@@ -38,16 +33,7 @@ start_workers(["ports"], "/dev/stderr", n=2, per_node=1)
 }
 
 
-def listening_addresses(directory, *arguments):
-    """Run Python on a node whose name resolves to its NIC, and return the addresses in its `ss` output."""
-    with build_lab(["unlimited"]) as lab:
-        python = ["env", "-u", "GLOO_SOCKET_IFNAME", f"PYTHONPATH={ROOT}", sys.executable]
-        command = lab.command(*python, *arguments, node="node0", cwd=directory)
-        output = subprocess.check_output(command, text=True, timeout=100)
-    return {line.split()[3].rpartition(":")[0] for line in output.splitlines()}
-
-
-@needs_lab
+@pytest.mark.lab
 @pytest.mark.parametrize("starter", STARTERS)
 def test_workers_on_one_machine_listen_on_loopback_only(tmp_path, starter):
     (tmp_path / "ports.py").write_text(WORKER)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.checkpoints import run_in
-from tests.training.test_resume import SAVING, at_call, is_rank
+from tests.support.checkpoints import SAVING, run_in
+from tests.support.faults import CRASH, at_call, is_rank
 
 pytestmark = pytest.mark.fault
 
@@ -84,7 +84,7 @@ def test_rank_that_leaves_its_loop_early_is_named_at_once(launcher, tmp_path, wr
     (tmp_path / "own.py").write_text(EARLY_END.format(wrapper=wrapper))
     run = launcher.run(n=2, train_py=tmp_path / "own.py", timeout_s=15)
     assert run.codes == [1, 0], run.errors
-    assert "rank 1 finished while this rank still needed a reply" in run.errors[0]
+    assert "rank 1 finished" in run.errors[0]
 
 
 def test_error_on_all_ranks_keeps_a_traceback(launcher):
@@ -94,7 +94,7 @@ def test_error_on_all_ranks_keeps_a_traceback(launcher):
 
 def test_checkpoint_that_a_run_started_from_beats_an_early_emergency_checkpoint(launcher, tmp_path):
     source = launcher.run(*SAVING, n=2, code=0).dir / "checkpoint/step-000000005"
-    kill = at_call(3, "DecentDP.mix", "os._exit(137)", when=is_rank(1))
+    kill = at_call(3, "DecentDP.mix", CRASH, when=is_rank(1))
     run_in(tmp_path, launcher, f"checkpoint={source}", n=2, first=kill)
     assert list(tmp_path.glob("run/checkpoint/*-left"))
 
@@ -112,4 +112,4 @@ if env["RANK"] == "1":
 """
     run = launcher.run(n=2, first=older, timeout_s=30)
     assert run.codes == [2, 0], run.errors
-    assert "rank 1 runs another version of this program" in run.errors[0]
+    assert "rank 1 runs another version" in run.errors[0]

@@ -13,7 +13,7 @@ from decent.run.checkpoint.pretrained import open_model
 from decent.run.hardware.load_balance import divide
 from tests.support.checkpoints import rewind, run_in, saved_states
 from tests.support.launcher import STILL, timeless
-from tests.unit.decent.run.test_directory import WORLD
+from tests.support.run_dirs import WORLD
 
 SLOW_RANK_1 = """
 import os, time, model

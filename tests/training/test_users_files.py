@@ -4,8 +4,7 @@ import shutil
 
 import pytest
 
-from tests.support.checkpoints import rewind, run_in, steps_saved
-from tests.training.test_resume import SAVING
+from tests.support.checkpoints import SAVING, rewind, run_in, steps_saved
 
 IN_CHECKPOINT_DIRECTORY = [
     ".conda/envs/notes.txt",

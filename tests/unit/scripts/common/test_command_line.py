@@ -7,7 +7,7 @@ import pytest
 
 from scripts import plot, predict, topology
 from tests.support.launcher import ROOT
-from tests.unit.scripts.test_plot import write_run
+from tests.support.run_dirs import write_run
 
 COMMANDS = {  # The default output of each command, with its main function and arguments.
     "run/loss.png": (plot.main, ["run"]),
