@@ -1,4 +1,4 @@
-"""Known GPUs, with peak throughput, memory and links from NVIDIA's data sheets."""
+"""Known GPUs, with peak throughput, memory and links from NVIDIA's data sheets and architecture white papers."""
 
 import re
 from typing import NamedTuple
@@ -21,12 +21,23 @@ GPUS = {
     "B200": GPU(r"B200", 2250e12, 180e9, 700e9),
     "A40": GPU(r"A40", 149.7e12, 48e9, 20e9),
     "L40S": GPU(r"L40S", 362e12, 48e9, 20e9),
+    # The peaks are with float32 accumulation, which torch uses. They are half of those with float16 accumulation. The
+    # link is an assumption: without peer-to-peer transfers, these GPUs communicate through host memory.
+    "RTX3090": GPU(r"GeForce RTX 3090", 71.2e12, 24e9, 10e9),
+    "RTX4090": GPU(r"GeForce RTX 4090", 165.2e12, 24e9, 10e9),
+    "RTX5090": GPU(r"GeForce RTX 5090", 209.5e12, 32e9, 10e9),
 }
+
+
+def identify_gpu(name: str) -> str | None:
+    """Return the key in GPUS for the name that the driver reports, or None if the GPU is unknown."""
+    for key, gpu in GPUS.items():
+        if re.fullmatch(gpu.pattern, name.removeprefix("NVIDIA ")):
+            return key
+    return None
 
 
 def peak_flops(name: str) -> float | None:
     """Return the peak bfloat16 FLOP/s of the GPU with this name, or None if it is unknown."""
-    for gpu in GPUS.values():
-        if re.fullmatch(gpu.pattern, name.removeprefix("NVIDIA ")):
-            return gpu.flops
-    return None
+    key = identify_gpu(name)
+    return GPUS[key].flops if key else None
