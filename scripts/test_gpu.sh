@@ -1,5 +1,6 @@
 #!/usr/bin/env bash
-# Runs the tests that need at least one GPU, and exits with code 2 if there is none. Arguments go to pytest.
+# Runs the tests that need at least one GPU, and prints a short report to paste into a bug report. That takes an
+# estimated ten minutes. Exits with code 2 if there is no GPU. Arguments go to pytest.
 #   bash scripts/test_gpu.sh
 #   bash scripts/test_gpu.sh -k "itself or simulation"
 set -euo pipefail
@@ -11,4 +12,4 @@ if ! python -c 'import sys, torch; sys.exit(not torch.cuda.is_available())'; the
     echo "test_gpu.sh: torch finds no GPU on this machine" >&2
     exit 2
 fi
-exec python -m pytest -m gpu tests/gpu "$@"
+exec python -m pytest -m gpu --tb=short tests/gpu "$@"
