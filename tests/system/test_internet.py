@@ -76,7 +76,7 @@ def set_up_wireguard(first, second, third):
 
     run_on(first, filled(configure_first + firewall + add_third))
     run_on(second, filled(configure_second + firewall))
-    run_on(third, filled(configure_second.replace("100.64.0.2", "100.64.0.3") + firewall))
+    run_on(third, filled(configure_second.replace("10.77.0.2", "10.77.0.3") + firewall))
 
 
 @pytest.mark.timeout(400)
@@ -85,12 +85,12 @@ def test_tunnel_connects_all_machines_and_only_them(launcher, tmp_path):
         first, second, third = build_homes(lab, launcher, tmp_path)
         set_up_wireguard(first, second, third)
         for machine in (second, third):
-            run_on(machine, "ping -c 1 -w 30 100.64.0.1")
-        run_on(third, "ping -c 1 -w 30 100.64.0.2")
+            run_on(machine, "ping -c 1 -w 30 10.77.0.1")
+        run_on(third, "ping -c 1 -w 30 10.77.0.2")
 
         # The router stands for any other machine in the home.
-        ping_from_router = lab.command("ping", "-c", "1", "-w", "2", "100.64.0.1", node="node0")
-        lab.run("ip", "route", "add", "100.64.0.1", "via", "192.168.1.2", node="node0")
+        ping_from_router = lab.command("ping", "-c", "1", "-w", "2", "10.77.0.1", node="node0")
+        lab.run("ip", "route", "add", "10.77.0.1", "via", "192.168.1.2", node="node0")
         assert subprocess.run(ping_from_router).returncode == 1
         run_on(first, "nft delete table inet decent")
         assert subprocess.run(ping_from_router).returncode == 0
@@ -101,7 +101,7 @@ def test_network_problems_are_named_before_joining(launcher, tmp_path):
     with build_lab(["20mbit"] * 3, latency_ms=60) as lab, stopping(*build_homes(lab, launcher, tmp_path)) as machines:
         first, second, third = machines
         set_up_wireguard(*machines)
-        first.start(f"{JOIN} 100.64.0.1 {launcher.config} data_dir={launcher.corpus} {ENDLESS}")
+        first.start(f"{JOIN} 10.77.0.1 {launcher.config} data_dir={launcher.corpus} {ENDLESS}")
         first.wait_for_training(1)
 
         def expect_obstacle(text):
@@ -113,17 +113,17 @@ def test_network_problems_are_named_before_joining(launcher, tmp_path):
         drop_new = "table ip wall { chain input { type filter hook input priority 0; tcp flags == syn drop; }; }"
         run_on(second, f"nft {shlex.quote(drop_new)}")
 
-        second.start(f"{JOIN} 100.64.0.1 data_dir={launcher.corpus}")
+        second.start(f"{JOIN} 10.77.0.1 data_dir={launcher.corpus}")
         expect_obstacle("MTU")
         large_ping = docs_command("troubleshooting.md", "ping")
-        run_on(second, f"ping -c 1 -w 10 100.64.0.1; if {large_ping}; then exit 1; fi")
+        run_on(second, f"ping -c 1 -w 10 10.77.0.1; if {large_ping}; then exit 1; fi")
         for machine in (first, second):
             run_on(machine, docs_command("troubleshooting.md", "sudo ip link set"))
-        expect_obstacle("100.64.0.1 cannot connect to this machine at 100.64.0.2")
+        expect_obstacle("10.77.0.1 cannot connect to this machine at 10.77.0.2")
 
         # Without the tunnel, a forwarded TCP port does not help.
-        lab.run("nft", "add rule ip nat incoming iifname eth0 tcp dport 29300 dnat to 100.64.0.1", node="node0")
-        lab.run("ip", "route", "add", "100.64.0.1", "via", "192.168.1.2", node="node0")
+        lab.run("nft", "add rule ip nat incoming iifname eth0 tcp dport 29300 dnat to 10.77.0.1", node="node0")
+        lab.run("ip", "route", "add", "10.77.0.1", "via", "192.168.1.2", node="node0")
         run_on(first, "nft delete table inet decent")
         line = third.refusal(f"{JOIN} {FIRST_ROUTER}")
         assert all(word in line for word in ("192.168.1.2", FIRST_ROUTER, "10.88.0.13", "NAT", "container", "VPN"))
@@ -158,7 +158,7 @@ def test_run_survives_a_join_a_refusal_and_an_outage(launcher, tmp_path):
         second.start(f"{python} {follow} data_dir={launcher.corpus}")
         print(f"The second machine trains {seconds_until(first, 2):.0f} s after its command")
 
-        for machine, address in ((first, "100.64.0.1"), (second, "100.64.0.2")):
+        for machine, address in ((first, "10.77.0.1"), (second, "10.77.0.2")):
             listeners = [line.split()[3] for line in run_on(machine, "ss -Hltn").splitlines()]
             assert {listener.rpartition(":")[0] for listener in listeners} == {address}
 
