@@ -1,0 +1,23 @@
+"""The line of decent/run/reporting/summary.py that says how the GPUs of several nodes communicate."""
+
+import pytest
+import torch
+
+from config import Config, TrainConfig
+from decent import World
+from decent.run.reporting.summary import _describe_transport
+
+
+@pytest.mark.parametrize(
+    ("train", "uses_nccl"),
+    [
+        ({"island_size": 2}, True),
+        ({"island_size": 1}, False),  # as for one desktop with two GPUs and another with one
+        ({"island_size": 4}, False),
+        ({"backend": "pytorchddp"}, False),
+    ],
+)
+def test_host_transport_claims_nccl_only_for_an_island_inside_a_node(train, uses_nccl):
+    cfg = Config(train=TrainConfig(transport="host", **train))
+    line = _describe_transport(World(0, 4, 0, 2, torch.device("cuda")), cfg, workers_per_node=2)
+    assert ("NCCL" in line) == uses_nccl
