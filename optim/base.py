@@ -1,12 +1,23 @@
 """The base class of optimizers whose momentum can be averaged between workers."""
 
 import inspect
+import math
 from collections.abc import Callable
 from typing import Any
 
 import torch
 from torch import Tensor
 from torch.optim.optimizer import Optimizer
+
+
+def largest_ratio(beta1: float, beta2: float) -> float:
+    """Return the largest |m| / sqrt(v) that AdamW's moments can reach when both come from the same gradients.
+
+    It follows from the Cauchy-Schwarz inequality: |sum_k a_k g_k| <= sqrt(sum_k a_k^2 / b_k) sqrt(sum_k b_k g_k^2).
+    """
+    if beta1**2 >= beta2:
+        return 1e30  # The ratio is unbounded. Infinity would give NaN when it is multiplied by v = 0.
+    return (1 - beta1) / math.sqrt((1 - beta2) * (1 - beta1**2 / beta2))
 
 
 class PlainOptimizer(Optimizer):
@@ -39,15 +50,24 @@ class PlainOptimizer(Optimizer):
         return loss
 
     def first_moments(self) -> list[Tensor]:
-        """Return the momentum tensor of every parameter, in the order of the groups, for workers to average."""
-        return [self._state_of(p, group)["exp_avg"] for group in self.param_groups for p in group["params"]]
+        """Return the momentum tensors that workers should average, in the order of the groups.
+
+        Groups with local_momentum=True are left out. Set that for a token embedding: a worker that has not seen a rare
+        token has a tiny second moment for it, by which it would divide the momentum of a worker that has.
+        """
+        groups = [group for group in self.param_groups if self._is_averaged(group)]
+        return [self._state_of(p, group)["exp_avg"] for group in groups for p in group["params"]]
 
     def limit_moments_(self, changed: Callable[[Tensor], Tensor] = lambda tensor: tensor) -> None:
-        """Clamp the momentum after it has been averaged, if the optimizer needs that. By default, do nothing.
+        """Limit the momentum after it has been averaged, if the optimizer needs that. By default, do nothing.
 
         Args:
-            changed: Returns a view of the elements of a tensor that were averaged. The others need no clamping.
+            changed: Returns a view of the elements of a tensor that were averaged. The others need no limit.
         """
+
+    def _is_averaged(self, group: dict[str, Any]) -> bool:
+        """Return whether a group's momentum is among the first_moments()."""
+        return not group.get("local_momentum", False)
 
     def _step_(self, group: dict[str, Any], keep: float | Tensor) -> None:
         """Update the parameters of a group that have a gradient.

@@ -68,7 +68,8 @@ def test_optimizer_facts_match_the_optimizer(name):
     kept = [sum(getattr(t, "shape", None) == p.shape for t in optimizer.state[p].values()) for p in params]
     assert (kept[3], kept[0]) == facts.n_states, "correct n_states in OPTIMIZERS of config.py: predict.py reads it"
     if is_plain:
-        assert sorted(m.shape for m in optimizer.first_moments()) == sorted(p.shape for p in params)
+        averaged = [params[3]] if facts.hidden else params[1:]
+        assert sorted(m.shape for m in optimizer.first_moments()) == sorted(p.shape for p in averaged)
 
 
 @pytest.mark.parametrize("name", OURS)
@@ -115,4 +116,5 @@ def test_infinite_gradients_skip_the_step_without_a_gpu_sync(name, unscales):
             plain.step()
         assert all(map(torch.equal, before, ours)) != is_finite, "multiply each change of a parameter by keep"
         torch.testing.assert_close(ours, theirs, msg="multiply each change of a state by keep")
-        torch.testing.assert_close(scaled.first_moments(), plain.first_moments(), msg="multiply their change by keep")
+        momenta = [[o.state[p]["exp_avg"] for p in params] for o, params in ((scaled, ours), (plain, theirs))]
+        torch.testing.assert_close(*momenta, msg="multiply their change by keep")

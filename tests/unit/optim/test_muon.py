@@ -112,7 +112,7 @@ def test_momentum_exists_before_the_first_step():
     """A loss scaler may skip this step, and on some workers only."""
     params = [nn.Parameter(torch.ones(3)), nn.Parameter(torch.ones(2, 2))]
     optimizer = Muon([{"params": params[:1]}, {"params": params[1:], "hidden": True}])
-    assert [m.tolist() for m in optimizer.first_moments()] == [[0] * 3, [[0] * 2] * 2]
+    assert [m.tolist() for m in optimizer.first_moments()] == [[[0] * 2] * 2]
 
 
 def test_optimizers_do_not_import_torchs_compiler():
