@@ -62,7 +62,9 @@ def exchange_bytes(cfg: Config, parameter_bytes: int, world_size: int = 2, local
     if not train.backend_facts.gossips or world_size == island_size:
         return 0
 
-    copies = EXCHANGE_COPIES[train.comm_dtype] + (MOMENTUM_COPIES if train.averages_moments else 0)
+    copies = EXCHANGE_COPIES[train.comm_dtype]
+    if train.averages_moments:
+        copies += MOMENTUM_COPIES * cfg.averaged_momentum_fraction
     if train.gossip_every != "auto":
         copies /= train.gossip_every
 
