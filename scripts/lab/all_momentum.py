@@ -15,8 +15,8 @@ from optim import AccumAdamW, Muon, PlainOptimizer
 
 
 def main() -> None:
-    for optimizer_class in (AccumAdamW, Muon):
-        optimizer_class._is_averaged = lambda self, group: True
+    Muon._is_averaged = lambda self, group: True
+    AccumAdamW._is_averaged = lambda self, group: True
     AccumAdamW.limit_moments_ = PlainOptimizer.limit_moments_  # This one discards nothing.
 
     has_module = len(sys.argv) > 1 and sys.argv[1].startswith("scripts.lab.")
