@@ -37,6 +37,7 @@ sys.exit(pytest.main(["-m", "gpu", "--tb=short", "tests/gpu", "-k", sys.argv[1]]
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)
 @pytest.mark.usefixtures("cuda_launcher")  # It skips the test where the mock cannot be built.
 def test_report_has_versions_gpus_outcomes_and_the_step_time():
     command = [sys.executable, "-c", ON_MOCK, "gpt2 or more_gpus or another"]

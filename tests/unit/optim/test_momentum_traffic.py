@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from config import load_config
-from decent.run.hardware.gpus import MOMENTUM_COPIES, exchange_bytes
+from decent.run.hardware.memory import MOMENTUM_COPIES, exchange_bytes
 from decent.runtime_model import Work
 from model import GPT
 from optim import build_optimizer
