@@ -61,6 +61,8 @@ def test_only_gpus_with_native_bfloat16_multiply_in_it(monkeypatch, device, bflo
 
     dtypes = set()
     monkeypatch.setattr(torch.cuda, "is_bf16_supported", is_bf16_supported)
+    monkeypatch.setattr(torch.cuda, "_exchange_device", lambda index: index)  # This build of torch may lack CUDA.
+    monkeypatch.setattr(torch.cuda, "_maybe_exchange_device", lambda index: index)
     monkeypatch.setattr(torch, "baddbmm", baddbmm)
     with FakeTensorMode():  # Fake tensors have a device and a dtype, but need no GPU.
         p = torch.ones(4, 8, device=device)
