@@ -17,7 +17,7 @@ class InFlight(TypedDict, total=False):
     step: int
     frozen: list[str]  # the parameters that are not exchanged; without this key, all are
     in_memory_order: bool  # Some parameters are not contiguous, and the flat buffers hold them in their memory format.
-    gossip_every: int | None  # None means that no exchange was in flight.
+    gossip_every: int | None  # The number of fragments. None means that no exchange was in flight.
     kind: str  # comm_dtype, topology and island size; the codec state is valid only for the same ones
     past: CodecState
     is_per_rank: bool  # The ranks of an island hold different shards of `past`, so each must save its own.

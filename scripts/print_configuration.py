@@ -47,7 +47,7 @@ def tables(section: Section, name: str = "") -> Iterator[str]:
     rows_by_heading: dict[str, list[str]] = {heading: []}
     nested: dict[str, Section] = {}
 
-    for key, schema in type(section).model_json_schema()["properties"].items():
+    for key, schema in type(section).model_json_schema(by_alias=False)["properties"].items():
         default = getattr(section, key)
         if isinstance(default, Section):
             nested[key] = default

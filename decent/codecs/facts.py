@@ -13,7 +13,7 @@ class CodecFacts(NamedTuple):
         buffer_copies: The memory that an exchange allocates for its whole fragment.
         in_flight_copies: The memory that it allocates for the chunks in flight.
         state_copies: The memory of what it remembers of earlier exchanges. For int1, this is per round and island.
-        fragment_factor: It splits the parameters into this many times gossip_every fragments.
+        fragment_factor: It splits the parameters into this many times fragments fragments.
         is_modular: Whether it sends values modulo a range, which works only on some topologies.
     """
 
@@ -30,7 +30,7 @@ class CodecFacts(NamedTuple):
 
     @property
     def bytes_per_parameter(self) -> float:
-        """The traffic of an exchange with gossip_every = 1."""
+        """The traffic of an exchange with fragments = 1."""
         return self.bytes_per_value / self.fragment_factor
 
 

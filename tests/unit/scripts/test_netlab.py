@@ -24,10 +24,10 @@ def test_variant_name_becomes_overrides():
     assert arms == {
         "alternating-exp-ring_bf16_every8_adamw": [
             *("train.topology=alternating-exp-ring", "train.comm_dtype=bfloat16"),
-            *("train.gossip_every=8", "train.optim.name=adamw"),
+            *("train.fragments=8", "train.optim.name=adamw"),
         ],
         "localsgd12_int8": ["train.backend=diloco", "train.outer_every=12", "train.comm_dtype=int8"],
-        "exp_int4_auto": ["train.topology=exp", "train.comm_dtype=int4", "train.gossip_every=auto"],
+        "exp_int4_auto": ["train.topology=exp", "train.comm_dtype=int4", "train.fragments=auto"],
     }
 
 
