@@ -1,0 +1,120 @@
+"""Measuring the round trip and the bandwidth between nodes, once, with plain bytes.
+
+The nodes form pairs in rounds, as in a tournament. The pairs of a round send at the same time and in both directions,
+so they share a VPN's hub much as they will in training. Each node sends two messages, and its peer times the second:
+
+    small messages   | first half, in which TCP speeds up | second half |
+    the round trip                                         the bandwidth
+"""
+
+import os
+import time
+from collections.abc import Sequence
+from functools import partial
+from typing import NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from decent.ranks.groups import CPU, ensure_cpu_group
+from decent.ranks.waiting import as_network_error, run_interruptibly
+from decent.ranks.world import World
+
+_MAX_ROUNDS = 8  # With more nodes than this, not every pair is measured.
+_N_PINGS = 3  # The first one also waits for the peer. The fastest counts.
+
+# All rounds together send one bit per parameter, within these limits for each pair.
+_MIN_BYTES = 2**17
+_MAX_BYTES = 2**22
+
+# After a lost packet, both halves may be delivered at once. The second counts as at least this fraction of the time.
+_MIN_SECOND_HALF = 1 / 8
+
+
+class Connection(NamedTuple):
+    """The path between two nodes."""
+
+    bytes_per_s: float  # in the slower direction
+    round_trip_s: float
+
+
+# The lowest bandwidth and the longest round trip between this process's peers, if the run has measured them.
+# "auto" then needs no probe of its own.
+slowest: Connection | None = None
+
+
+def measure_connections(world: World, ranks: Sequence[int], n_parameters: int) -> dict[tuple[int, int], Connection]:
+    """Return the connections between these ranks, by (lower rank, higher rank). A collective of all ranks."""
+    peers = _list_peers(world.rank, ranks)
+    n_bytes = min(max(n_parameters // 8 // len(ranks), _MIN_BYTES), _MAX_BYTES)
+
+    # Small messages would queue behind other pairs' large ones, so all round trips come first.
+    round_trips_s = {peer: run_interruptibly(partial(_time_round_trip, peer), CPU) for peer in peers}
+    world.barrier()
+    rates = {peer: run_interruptibly(partial(_measure_bandwidth, peer, n_bytes), CPU) for peer in peers}
+
+    seen_by = world.all_gather({peer: Connection(rates[peer], round_trips_s[peer]) for peer in peers})
+    return {
+        (rank, peer): worst_of([seen_by[rank][peer], seen_by[peer][rank]])
+        for rank in ranks
+        for peer in seen_by[rank]
+        if rank < peer
+    }
+
+
+def worst_of(connections: Sequence[Connection]) -> Connection:
+    """Return the lowest bandwidth together with the longest round trip."""
+    return Connection(
+        bytes_per_s=min(connection.bytes_per_s for connection in connections),
+        round_trip_s=max(connection.round_trip_s for connection in connections),
+    )
+
+
+def _list_peers(rank: int, ranks: Sequence[int]) -> list[int]:
+    """Return a rank's peers in the order of the rounds. Round r pairs the positions i and j with i + j = r (mod n)."""
+    if rank not in ranks:
+        return []
+
+    position = ranks.index(rank)
+    peers = [ranks[(round_ - position) % len(ranks)] for round_ in range(min(len(ranks), _MAX_ROUNDS))]
+    return [peer for peer in peers if peer != rank]
+
+
+def _time_round_trip(peer: int) -> float:
+    """Time swaps of one byte. gloo sends it once the peer has announced room for it, so a swap is a round trip."""
+    return min(_swap(peer, [_random_bytes(1)])[0] for _ in range(_N_PINGS))
+
+
+def _measure_bandwidth(peer: int, n_bytes: int) -> float:
+    """Return the bytes per second that arrive from a peer."""
+    halves = [_random_bytes(n_bytes // 2) for _ in range(2)]
+    _swap(peer, [_random_bytes(1)])  # The peer may still be in its previous round.
+
+    first_s, second_s = _swap(peer, halves)
+    return (n_bytes // 2) / max(second_s - first_s, _MIN_SECOND_HALF * second_s)
+
+
+def _swap(peer: int, messages: list[Tensor]) -> list[float]:
+    """Send messages to a peer, which sends the same sizes. Return the seconds until each of its messages is here."""
+    group = ensure_cpu_group() or dist.group.WORLD
+    assert group is not None
+    rooms = [torch.empty_like(message) for message in messages]
+
+    with as_network_error():
+        start_s = time.perf_counter()
+        receives = [group.recv([room], peer, 0) for room in rooms]
+        sends = [group.send([message], peer, 0) for message in messages]
+
+        arrivals_s = []
+        for receive in receives:
+            receive.wait()
+            arrivals_s.append(time.perf_counter() - start_s)
+        for send in sends:
+            send.wait()
+    return arrivals_s
+
+
+def _random_bytes(n: int) -> Tensor:
+    """Return a message that a tunnel cannot compress."""
+    return torch.frombuffer(bytearray(os.urandom(n)), dtype=torch.uint8)
