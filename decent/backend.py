@@ -20,8 +20,13 @@ class InFlight(TypedDict, total=False):
     gossip_every: int | None  # The number of fragments. None means that no exchange was in flight.
     kind: str  # comm_dtype, topology and island size; the codec state is valid only for the same ones
     past: CodecState
-    is_per_rank: bool  # The ranks of an island hold different shards of `past`, so each must save its own.
+    is_per_rank: bool  # The ranks of an island hold different shards of `past` or `errors`, so each saves its own.
     outer: list[list[Tensor]]  # DiLoCo's global parameters and outer momentum
+    outer_step: int  # Streaming: the step at which `outer` was saved. A run may go on from another one.
+    errors: list[Tensor]  # Streaming: the changes that this worker has yet to send.
+    owner_errors: list[Tensor]  # Streaming: the same for the mean of the shard that this rank owns.
+    members_changed: bool  # never stored: the other keys were saved by other ranks than there are now
+    has_newcomers: bool  # with members_changed: some rank did not train with the others just before
 
 
 @dataclass

@@ -64,6 +64,9 @@ def tables(section: Section, name: str = "") -> Iterator[str]:
 
 def _backend_note(key: str, key_facts: KeyFacts) -> str:
     """Return the suffix of the heading for a key that only some backends use, or else an empty string."""
+    if key in ("fragments", "island_size"):
+        return ', with `backend = "decentdp"` or `streaming = true` only'
+
     backends = [
         f'"{backend}"'
         for backend, facts in BACKENDS.items()

@@ -48,3 +48,7 @@ CODECS = {
     # It chooses between int8 and int1, so it may need the traffic of the one, or the memory of the other.
     "auto": _INT1._replace(bytes_per_value=_INT8.bytes_per_value),
 }
+
+# Streaming DiLoCo always sends int2, so that is not a value of comm_dtype.
+INT2_GROUP = 256  # values that share a scale
+INT2_BYTES = 1 / 4 + 2 / INT2_GROUP  # per value

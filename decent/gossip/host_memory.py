@@ -14,7 +14,8 @@ from concurrent import futures
 import torch
 from torch import Tensor
 
-from decent.gossip.background import Thread
+from decent.gossip.background import Background, CudaStream, Thread
+from decent.ranks.groups import transport_device
 from decent.ranks.waiting import wait_until
 
 _POLL_INTERVAL_S = 1e-3  # Every poll takes the GIL from the codec.
@@ -46,6 +47,14 @@ class ThreadBesideGpu(Thread):
         if (running := self._running) is not None:
             wait_until(lambda: bool(futures.wait([running], _POLL_INTERVAL_S).done) or compute_stream.query())
         return super().wait()
+
+
+def choose_background(device: torch.device, timeout_s: float | None) -> Background:
+    """Return what runs the exchanges of tensors on this device."""
+    if device.type != "cuda":
+        return Thread()
+    uses_nccl = transport_device(device) == device
+    return CudaStream(device, timeout_s) if uses_nccl else ThreadBesideGpu(device)
 
 
 def download(x: Tensor) -> Tensor:

@@ -1,0 +1,344 @@
+"""One exchange of streaming DiLoCo: the mean change of a fragment over all workers, in the background of compute.
+
+Every rank owns a shard of the fragment, and averages it for all:
+
+    1. all-to-all    e_i <- e_i + (z - x_i);    q_i = Q(e_i);    e_i <- e_i - q_i      each owner gets its shard of q_i
+    2. all-gather    E   <- E + mean_i q_i;     d   = Q(E);      E   <- E - d          each owner sends its d to all
+
+Both go directly to each peer, so the data crosses the network twice, however many ranks there are. A ring would cross
+it once per rank. The fragment travels in chunks: the first are averaged while the last are still being sent.
+
+The k ranks of an island hold the same parameters. Rank l of it sends only every k-th group, and only to rank l of the
+other islands, so an island's link carries what a single worker's would. It then passes its part of d on to its island.
+
+The error buffers e_i and E change only in finish(). Until then the exchange can be discarded, or repeated on resume.
+"""
+
+import math
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from typing import NamedTuple
+
+import torch
+import torch.distributed as dist
+from torch import Tensor
+from torch.profiler import record_function
+
+from decent.backend import Traffic
+from decent.codecs.facts import INT2_BYTES, INT2_GROUP
+from decent.codecs.int2 import TwoBits
+from decent.gossip.background import Instant
+from decent.gossip.channel import Channel, Handshake, Swap
+from decent.gossip.exchange import Timing
+from decent.gossip.host_memory import choose_background, download
+from decent.ranks.groups import CLOSED, close_at_end, transport_device
+from decent.streaming.plan import Chunk, split_fragment
+from decent.topology import build_topology
+
+# A chunk launches about 100 kernels, and CUDA queues about 1,000 behind a message that has not arrived.
+_MAX_CHUNKS = {"gloo": 32, "nccl": 4}
+
+_Swaps = dict[int, Swap]  # by peer
+
+
+class _Message(NamedTuple):
+    """The encoded groups of a chunk, one per row. It first holds q_i, which the owners then replace with d."""
+
+    chunk: Chunk
+    rows: Tensor
+    world_size: int
+    island_size: int
+
+    def shard(self, rank: int) -> Tensor:
+        """Return a view of the groups that a rank owns."""
+        return self.rows[self.chunk.rows_of(rank, self.world_size)]
+
+    def part_of_island(self, rank: int) -> Tensor:
+        """Return a view of the groups that a rank sends and receives for its island. Without islands, that is all."""
+        return self.rows[self.chunk.rows_of(rank, self.island_size)]
+
+
+class _Transfer(NamedTuple):
+    """A chunk's message, and the swaps that carry it."""
+
+    chunk: Chunk
+    message: _Message
+    all_to_all: _Swaps
+    all_gather: _Swaps
+    within_island: _Swaps
+
+
+class _Result(NamedTuple):
+    """What an exchange has computed for a chunk. Each row is a group."""
+
+    chunk: Chunk
+    error: Tensor  # the new e_i of the groups that this rank has sent
+    owner_error: Tensor  # the new E of the groups that it owns
+    mean_change: Tensor  # d
+
+
+class _Unquantized:
+    """The codec of a single worker or island, whose changes never cross the network."""
+
+    def encode(self, groups: Tensor) -> Tensor:
+        return groups.float()
+
+    def decode(self, message: Tensor) -> Tensor:
+        return message.clone()
+
+    def empty_message(self, groups: Tensor) -> Tensor:
+        return groups.new_empty(groups.shape, dtype=torch.float32)
+
+
+class FragmentExchange:
+    """Averages z - x_i over all workers, one fragment at a time. Creating it is a collective.
+
+    Call lay_out() and weigh() first. Nothing may write to x_i or z while an exchange is in flight.
+
+    Args:
+        device: where the buffers are. The codec runs there, so only its messages pass through host memory.
+        island_size: this many consecutive ranks hold the same parameters, and act as one worker.
+    """
+
+    def __init__(self, device: torch.device, island_size: int, timeout_s: float | None) -> None:
+        self._device = device
+        self._via = transport_device(device)
+        self._rank = dist.get_rank()
+        self._world_size = dist.get_world_size()
+        self._island_size = island_size
+
+        first_of_island = self._rank - self._rank % island_size
+        self._island = range(first_of_island, first_of_island + island_size)
+        self._counterparts = range(self._rank % island_size, self._world_size, island_size)  # one in each island
+        self._codec = TwoBits(device) if len(self._counterparts) > 1 else _Unquantized()
+
+        self.topology = build_topology("complete", self._world_size, 1)  # For the tuner: all wait for each other.
+        self.traffic = Traffic()
+        self.is_timed = False  # Whether timing() is needed. All ranks must agree on it.
+
+        # The exchange in flight.
+        self._chunks: list[Chunk] = []
+        self._results: list[_Result] = []
+        self._instants: list[Instant] = []  # its start, the end of its handshake, and its end
+
+        self._background = choose_background(device, timeout_s)
+        self._channel = Channel(None, self._via, timeout_s)
+        close_at_end(self._close)
+
+    def lay_out(self, buffers: list[Tensor], global_parameters: list[Tensor], sizes: Sequence[int]) -> None:
+        """Use these flat buffers of x_i and z from now on, with empty error buffers. `sizes` leave out the padding."""
+        self.buffers = buffers
+        self._global_parameters = global_parameters
+        self._sizes = sizes
+        self.errors = [torch.zeros_like(z) for z in global_parameters]  # e_i
+        self.owner_errors = [z.new_zeros(len(z) // self._world_size) for z in global_parameters]  # E
+
+    def weigh(self, weights: Sequence[float]) -> None:
+        """Set how much each rank counts in the mean."""
+        by_rank = torch.tensor(weights, dtype=torch.float32, device="cpu")
+        by_island = by_rank.view(-1, self._island_size).sum(1) / by_rank.sum()
+        self._weights = by_island.to(self._device, non_blocking=self._device.type == "cuda")
+
+    @property
+    def n_workers(self) -> int:
+        """The number of islands, or of ranks if there are no islands."""
+        return len(self._counterparts)
+
+    @property
+    def total_bytes(self) -> float:
+        """The bytes that a worker sends to exchange all parameters once."""
+        return 2 * (self.n_workers - 1) / self.n_workers * sum(self._sizes) * INT2_BYTES
+
+    @property
+    def has_two_phases(self) -> bool:
+        return True
+
+    @property
+    def share_in_flight(self) -> float:
+        """The fraction of the parameters that the exchange in flight averages."""
+        n_groups = sum(math.ceil(size / INT2_GROUP) for size in self._sizes)
+        return sum(len(chunk.groups) for chunk in self._chunks) / n_groups
+
+    def chunks_of(self, fragment: int, n_fragments: int) -> list[Chunk]:
+        return split_fragment(self._sizes, fragment, n_fragments, max_chunks=_MAX_CHUNKS[self._channel.backend])
+
+    def connect(self) -> None:
+        """Open the connections to all peers by sending each a zero."""
+        for ranks in (self._counterparts, self._island):
+            self._run(lambda ranks=ranks: self._start_handshake(ranks).wait())
+            self.drop()
+
+    def start(self, step: int, n_fragments: int) -> None:
+        """Start exchange number `step`, for one of n_fragments fragments of each buffer, and return at once."""
+        if self._channel.is_closed and self._world_size > 1:
+            raise RuntimeError(CLOSED)
+
+        self._chunks = self.chunks_of(step % n_fragments, n_fragments)
+        self._run(self._exchange)
+
+    def wait(self, backward_ended: Instant | None = None) -> float:
+        """Wait for the exchange in flight, and raise its error. Return the seconds for which compute stood still.
+
+        Args:
+            backward_ended: as in gossip's Exchange.wait().
+        """
+        stall_s = self._background.wait()
+        self.traffic.sent_bytes += self._channel.take_sent_bytes()
+
+        if self._channel.backend == "nccl" and backward_ended is not None and self._instants:
+            return self._instants[-1].delay_after(backward_ended)
+        return stall_s
+
+    def finish(self) -> list[tuple[Chunk, Tensor]]:
+        """Wait for the exchange in flight, if there is one, and advance the error buffers. Return each chunk's d."""
+        self.traffic.wait_s += self.wait()
+
+        mean_changes = []
+        for chunk, error, owner_error, mean_change in self._results:
+            self._sent_groups(self.errors, chunk).copy_(error)
+            self._owner_error(chunk).copy_(owner_error)
+            mean_changes.append((chunk, _as_values(mean_change, like=self.errors[chunk.buffer_index])))
+
+        self.drop()
+        return mean_changes
+
+    def drop(self) -> None:
+        """Wait for the exchange in flight, if there is one, and discard its result."""
+        self.wait()
+        self._chunks = []
+        self._results = []
+
+    def timing(self) -> Timing:
+        """Return how long the last exchange took. It must have been started with is_timed, and waited for."""
+        started, handshake_ended, ended = self._instants
+        return Timing(handshake_ended.seconds_since(started), ended.seconds_since(handshake_ended))
+
+    def _run(self, function: Callable[[], None]) -> None:
+        if self._world_size == 1:  # There is no network to wait for, and MPS must not be used from another thread.
+            function()
+        else:
+            self._background.run(function)
+
+    def _close(self) -> None:
+        """Release the process group once the exchange in flight has ended. Its result stays available."""
+        with suppress(Exception):  # Either mix() has raised it already, or nobody needs the result.
+            self.wait()
+        self._channel.close()
+
+    # Everything below runs in the background.
+
+    @torch.no_grad()  # The grad mode is thread-local.
+    def _exchange(self) -> None:
+        with record_function("diloco.exchange"):
+            started = Instant(self._via)
+            handshake = self._start_handshake(self._counterparts if self.is_timed else ())
+
+            transfers = self._expect_transfers()
+
+            errors = [self._send_change(transfer) for transfer in transfers]
+            handshake.wait()
+            owner_errors = [self._average_shard(transfer) for transfer in transfers]
+            mean_changes = [self._gather_mean(transfer) for transfer in transfers]
+            self._results = list(map(_Result, self._chunks, errors, owner_errors, mean_changes))
+
+            if self._device != self._via and self._world_size > 1:  # mix() waits for this thread, not for its stream.
+                torch.cuda.current_stream(self._device).synchronize()
+            assert handshake.ended is not None
+            self._instants = [started, handshake.ended, Instant(self._via)]
+
+    def _send_change(self, transfer: _Transfer) -> Tensor:
+        """Start the all-to-all of q_i, and return the new e_i."""
+        chunk, message = transfer.chunk, transfer.message
+        x = self._sent_groups(self.buffers, chunk)
+        z = self._sent_groups(self._global_parameters, chunk)
+        e = self._sent_groups(self.errors, chunk)
+
+        # A 16-bit x_i has started from the rounded z. That rounding is no part of its change.
+        error = (z.to(x.dtype).to(z.dtype) - x).add_(e)
+        q = self._codec.encode(error)
+        message.part_of_island(self._rank).copy_(q)
+        self._send(transfer.all_to_all, message.shard)
+        return error.sub_(self._codec.decode(q))
+
+    def _average_shard(self, transfer: _Transfer) -> Tensor:
+        """Finish the all-to-all, start the all-gather of d, and return the new E."""
+        shard = transfer.message.shard(self._rank)
+        by_worker = [
+            shard if rank == self._rank else transfer.all_to_all[rank].wait().to(self._device)
+            for rank in self._counterparts
+        ]
+        old_error = self._owner_error(transfer.chunk)
+        changes = self._codec.decode(torch.cat(by_worker)).to(old_error.dtype).view(self.n_workers, *old_error.shape)
+        owner_error = changes.mul_(self._weights[:, None, None]).sum(0).add_(old_error)
+
+        d = self._codec.encode(owner_error)
+        shard.copy_(d)
+        self._send(transfer.all_gather, lambda _: d)
+        return owner_error.sub_(self._codec.decode(d))
+
+    def _gather_mean(self, transfer: _Transfer) -> Tensor:
+        """Finish the all-gather, share it within the island, and return d."""
+        message = transfer.message
+        for rank, swap in transfer.all_gather.items():
+            message.shard(rank).copy_(swap.wait())
+
+        self._send(transfer.within_island, lambda _: message.part_of_island(self._rank))
+        for rank, swap in transfer.within_island.items():
+            message.part_of_island(rank).copy_(swap.wait())
+        return self._codec.decode(message.rows)
+
+    def _expect_transfers(self) -> list[_Transfer]:
+        """Post all receives at once (see gossip/channel.py), in the order in which each peer will send."""
+        messages = []
+        for chunk in self._chunks:
+            rows = self._codec.empty_message(_as_groups(chunk.of(self.errors)))
+            messages.append(_Message(chunk, rows, self._world_size, self._island_size))
+
+        all_to_alls = [self._expect(self._counterparts, lambda _, m=m: m.shard(self._rank)) for m in messages]
+        all_gathers = [self._expect(self._counterparts, m.shard) for m in messages]
+        within_islands = [self._expect(self._island, m.part_of_island) for m in messages]
+        return list(map(_Transfer, self._chunks, messages, all_to_alls, all_gathers, within_islands))
+
+    def _start_handshake(self, ranks: Sequence[int]) -> Handshake:
+        """Start exchanging a single zero with each of these ranks, which shows the latency."""
+        zero = torch.zeros(1, device=self._via)
+        swaps = self._expect(ranks, lambda _: zero)
+        self._send(swaps, lambda _: zero)
+        return Handshake(zero, list(swaps.values()))
+
+    def _expect(self, ranks: Sequence[int], like: Callable[[int], Tensor]) -> _Swaps:
+        """Return a swap with each other one of these ranks, which receives a tensor such as like(rank)."""
+        swaps = {}
+        for rank in ranks:
+            if rank != self._rank:
+                template = like(rank)
+                allocate = partial(torch.empty, template.shape, dtype=template.dtype, device=self._via)
+                swaps[rank] = self._channel.expect(allocate, to=rank, source=rank)
+        return swaps
+
+    def _send(self, swaps: _Swaps, message_to: Callable[[int], Tensor]) -> None:
+        messages = [message_to(rank) for rank in swaps]
+        messages = [m.contiguous() if m.device == self._via else download(m) for m in messages]
+        self._channel.send_together(list(swaps.values()), messages)
+
+    def _sent_groups(self, buffers: list[Tensor], chunk: Chunk) -> Tensor:
+        """Return a view of the groups of a chunk that this rank sends for its island."""
+        return _as_groups(chunk.of(buffers))[chunk.rows_of(self._rank, self._island_size)]
+
+    def _owner_error(self, chunk: Chunk) -> Tensor:
+        """Return a view of E for the groups of a chunk that this rank owns."""
+        owned = chunk.groups[chunk.rows_of(self._rank, self._world_size)]
+        first = owned.start // self._world_size
+        return _as_groups(self.owner_errors[chunk.buffer_index])[first : first + len(owned)]
+
+
+def _as_groups(values: Tensor) -> Tensor:
+    """Return a view of a 1-D tensor with one row per group. A complex value counts as two real ones."""
+    groups = values.view(-1, INT2_GROUP)
+    return torch.view_as_real(groups).flatten(1) if values.is_complex() else groups
+
+
+def _as_values(groups: Tensor, like: Tensor) -> Tensor:
+    """Undo _as_groups(), in the dtype of `like`."""
+    return groups.to(like.dtype.to_real()).view(-1).view(like.dtype)

@@ -1,0 +1,279 @@
+"""Streaming DiLoCo in real gloo processes: against the dense simulation, and through restarts."""
+
+import copy
+from typing import NamedTuple
+from unittest.mock import patch
+
+import pytest
+import torch
+import torch.distributed as dist
+from torch import nn
+
+from decent import DiLoCo, World
+from decent.ranks.collectives import are_equal
+from decent.simulate import simulate_streaming
+from decent.streaming import plan
+from tests.multirank.workers import bytes_received, in_workers, run_workers
+from tests.support.dense import Net, backward, make_optimizer
+
+N_STEPS = 9
+
+
+class Case(NamedTuple):
+    fragments: int
+    lr: float | None = None
+    momentum: float | None = None
+    shares: tuple[int, ...] = ()
+    island_size: int = 1
+
+
+def backward_through_all(module, rank, step):
+    backward(module, rank, step + 1)  # In step 0 a parameter has no gradient, which an island does not allow.
+
+
+def assert_matches_the_simulation(case, changing_fragments=None):
+    world = World.from_env()
+    model = DiLoCo(Net(seed=world.rank).double(), streaming=True, **case._asdict())
+    optimizer = make_optimizer("adamw", model)
+
+    for step in range(N_STEPS):
+        optimizer.zero_grad()
+        backward_through_all(model, world.rank, step)
+        model.mix()
+        optimizer.step()
+        if changing_fragments:
+            model._stream.n_fragments = changing_fragments(step + 1)
+        model.exchange()
+        if step == 4:
+            with model.averaged():  # This must not disturb the exchange in flight.
+                model.consensus_distance()
+
+    modules = [Net(seed=0).double() for _ in range(world.world_size)]
+    optimizers = [make_optimizer("adamw", module) for module in modules]
+    options = case._replace(fragments=changing_fragments or case.fragments)._asdict()
+    simulate_streaming(modules, optimizers, backward_through_all, n_steps=N_STEPS, **options)
+
+    for found, expected in zip(model.parameters(), modules[world.rank].parameters(), strict=True):
+        torch.testing.assert_close(found, expected, atol=1e-7, rtol=0, msg=lambda text: f"{case}: {text}")
+    assert are_equal(tensor for buffers in model.in_flight()["outer"] for tensor in buffers)
+
+
+def compare_with_the_simulation(cases):
+    with patch.object(plan, "_MIN_CHUNK_GROUPS", 7):  # Several chunks, which the ranks do not divide.
+        for case in cases:
+            assert_matches_the_simulation(case)
+        assert_matches_the_simulation(Case(1), changing_fragments=lambda step: 1 + step // 2)
+
+
+@pytest.mark.parametrize(
+    ("n", "cases"),
+    [
+        (1, [Case(2, lr=0.7, momentum=0.5)]),
+        (3, [Case(1), Case(4), Case(3, lr=0.9, momentum=0.3, shares=(1, 5, 2)), Case(60)]),
+        (4, [Case(3, island_size=2, shares=(1, 1, 2, 4)), Case(2, island_size=4)]),
+        pytest.param(5, [Case(4)], marks=pytest.mark.slow),
+        pytest.param(6, [Case(3, island_size=2), Case(3, island_size=3)], marks=pytest.mark.slow),
+    ],
+)
+def test_workers_match_the_dense_simulation(launcher, n, cases):
+    run_workers(launcher, n, compare_with_the_simulation, cases)
+
+
+class Mixed(nn.Module):
+    """Parameters of several dtypes, with sizes that need padding. One is frozen at first."""
+
+    def __init__(self):
+        super().__init__()
+        torch.manual_seed(0)
+        self.late = nn.Parameter(torch.randn(300), requires_grad=False)
+        self.wide = nn.Parameter(torch.randn(1500))
+        self.tiny = nn.Parameter(torch.randn(3))
+        self.short = nn.Parameter(torch.randn(700, dtype=torch.bfloat16))
+        self.wave = nn.Parameter(torch.randn(400, dtype=torch.complex64))
+
+
+def train(model, until, size=1e-2):
+    """Add random updates until a step, and return a copy of the parameters."""
+    worker = dist.get_rank() // model.island_size
+    for step in range(model.step, until):
+        generator = torch.Generator().manual_seed(100 * worker + step)
+        model.mix()
+        for p in model.parameters():
+            if p.requires_grad:
+                p.data += size * torch.randn(p.shape, generator=generator, dtype=p.dtype)
+        model.exchange()
+    return [p.detach().clone() for p in model.parameters()]
+
+
+def all_equal(xs, ys):
+    return all(torch.equal(x, y) for x, y in zip(xs, ys, strict=True))
+
+
+def resume_from_each_step():
+    for options in ({}, {"island_size": 2}):
+        model, resumed = (DiLoCo(Mixed(), streaming=True, fragments=3, momentum=0.3, **options) for _ in range(2))
+        finals = []
+        for step in range(5):
+            train(model, step)
+            resumed.load_training_state(copy.deepcopy(model.training_state()))
+            finals.append(train(resumed, N_STEPS))
+
+        uninterrupted = train(model, N_STEPS)
+        assert [all_equal(final, uninterrupted) for final in finals] == [True] * 5
+
+
+def deliver_every_change():
+    """With local SGD's outer step, all ranks end at the mean of all updates, although each message is coarse."""
+    model = DiLoCo(Mixed(), streaming=True, fragments=2, lr=1, momentum=0)
+    alone = Mixed()
+
+    for step in range(40):
+        model.mix()
+        if step == 20:
+            model.module.late.requires_grad_(True)
+        generator = torch.Generator().manual_seed(100 * dist.get_rank() + step)
+        for p, total in zip(model.parameters(), alone.parameters(), strict=True):
+            if p.requires_grad and step % 20 in (1, 2, 3):
+                update = torch.randn(p.shape, generator=generator, dtype=p.dtype)
+                p.data += update
+                total.data += update
+        model.exchange()
+
+    for p, total in zip(model.parameters(), alone.parameters(), strict=True):
+        mean = total.detach().to(torch.promote_types(total.dtype, torch.float32))
+        dist.all_reduce(mean)
+        assert (p - mean / 4).abs().mean() < 0.05  # Without either error buffer, it is above 0.2.
+
+
+def keep_the_outer_state_while_unfreezing():
+    model = DiLoCo(Mixed(), streaming=True, fragments=2, momentum=0.3)
+    train(model, 4)
+    model.mix()
+    before = copy.deepcopy(model._outer_state[model.module.wide])
+
+    model.module.late.requires_grad_(True)  # It moves the others within their buffer.
+    model.exchange()
+    assert all_equal(model._outer_state[model.module.wide], before)
+    assert [tensor.any() for tensor in before] == [True] * 3  # z, v and e_i
+
+
+SIZE = 2**18
+FRAGMENTS = 4
+
+
+def wrap_large(**options):
+    torch.manual_seed(0)
+    return DiLoCo(nn.Linear(SIZE, 1, bias=False), streaming=True, fragments=FRAGMENTS, **options)
+
+
+def bytes_per_parameter(action):
+    """Return what this rank receives during a collective action."""
+    before = bytes_received()
+    dist.barrier()
+    action()
+    dist.barrier()
+    return (bytes_received() - before) / SIZE
+
+
+def count_the_bytes():
+    def one_cycle(model):
+        train(model, FRAGMENTS)
+        model.wait()
+
+    model = wrap_large()
+    assert bytes_per_parameter(lambda: one_cycle(model)) == pytest.approx(2 * 3 / 4 * 2.06 / 8, rel=0.1)
+
+    # Between two nodes, each rank sends half of what one worker would, and then passes half of d on within its node.
+    node_group, _ = dist.new_subgroups(2)
+    torch.manual_seed(0)
+    ddp = nn.parallel.DistributedDataParallel(nn.Linear(SIZE, 1, bias=False), process_group=node_group)
+    model = DiLoCo(ddp, streaming=True, fragments=FRAGMENTS)
+    one_cycle(model)
+    assert model.traffic.sent_bytes / SIZE == pytest.approx((1 / 2 + 1 / 2) * 2.0625 / 8)
+
+
+def save_after(steps):
+    """Return a model, and its state after each of these steps."""
+    model = wrap_large(momentum=0.3)
+    states = []
+    for step in steps:
+        train(model, step)
+        states.append(copy.deepcopy((model.module.state_dict(), model.in_flight())))
+    model.wait()
+    return model, states
+
+
+def resume_with_other_members(model, parameters, in_flight):
+    """Resume at step 6, and return the bytes per parameter that this rank has received, without those of a step."""
+    model.module.load_state_dict(parameters)
+    with patch.object(model._stream, "start"):
+        return bytes_per_parameter(lambda: model.resume_exchange({**in_flight, "step": 6, "members_changed": True}))
+
+
+def repair_survivors_one_exchange_apart():
+    model, (behind, ahead) = save_after([5, 6])
+    is_behind = dist.get_rank() in (0, 2)
+    parameters, in_flight = behind if is_behind else ahead
+
+    # They were saved by more ranks, and so with more padding.
+    padded = {**in_flight, "outer": [[nn.functional.pad(x, (0, 1024))] for (x,) in in_flight["outer"]]}
+    received = resume_with_other_members(model, parameters, padded)
+    assert received == pytest.approx(8 / FRAGMENTS if is_behind else 0, abs=0.05)
+
+    state = model.in_flight()
+    for found, newest in zip(state["outer"], ahead[1]["outer"], strict=True):
+        assert all_equal(found, newest)
+    assert not state["owner_errors"][0].any()
+
+    resent = slice(SIZE // FRAGMENTS, 2 * SIZE // FRAGMENTS)
+    expected_x, expected_error = parameters["weight"][0].clone(), in_flight["errors"][0].clone()
+    if is_behind:  # What it had sent of this fragment is now in z, and must not be sent again.
+        expected_x[resent] = state["outer"][0][0][resent]
+        expected_error[resent] = 0
+    assert torch.equal(model.module.weight[0], expected_x)
+    assert torch.equal(state["errors"][0], expected_error)
+
+
+def admit_a_newcomer():
+    model, [(parameters, in_flight)] = save_after([6])
+    sent_z = in_flight["outer"][0][0].bfloat16().float()
+    if dist.get_rank() == 0:
+        parameters, in_flight = {"weight": sent_z[None]}, {}
+
+    assert resume_with_other_members(model, parameters, in_flight) < 0.05
+    (z,), (v,) = model.in_flight()["outer"]
+    assert torch.equal(z, sent_z)
+    assert not v.any()
+    assert torch.equal(model.module.weight, parameters["weight"])
+
+
+def choose_the_fragments():
+    model = DiLoCo(Mixed(), streaming=True)
+    train(model, 1)
+    assert model.fragments is None
+    train(model, 20)
+    assert len(set(World.from_env().all_gather(model.fragments))) == 1
+
+    state = copy.deepcopy(model.in_flight()) | {"gossip_every": 7}
+    model.resume_exchange(state)
+    assert model.fragments == 7
+    model.resume_exchange(state | {"members_changed": True, "has_newcomers": True})
+    assert model.fragments is None
+    train(model, 23)
+    assert model.fragments >= 1
+
+
+@in_workers(4)
+def test_resuming_is_bitwise_and_every_change_arrives():
+    resume_from_each_step()
+    deliver_every_change()
+    keep_the_outer_state_while_unfreezing()
+    choose_the_fragments()
+
+
+@pytest.mark.linux
+@in_workers(4)
+def test_steps_send_two_bits_and_restarts_send_only_what_differs():
+    count_the_bytes()
+    repair_survivors_one_exchange_apart()
+    admit_a_newcomer()
