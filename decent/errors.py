@@ -28,6 +28,12 @@ class PeerError(RuntimeError):
 
     exit_code = 1
     step = 0  # the training step in which it was noticed, if that is known
+    hint = ""  # a mistake in the training loop that would have the same effect
+
+    def add_hint(self, hint: str) -> None:
+        """End the message with a hint."""
+        self.hint = hint
+        self.args = (f"{self}; if no rank was lost: {hint}",)
 
 
 class UnreachableError(PeerError):
