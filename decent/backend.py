@@ -22,6 +22,8 @@ class InFlight(TypedDict, total=False):
     past: CodecState
     is_per_rank: bool  # The ranks of an island hold different shards of `past`, so each must save its own.
     outer: list[list[Tensor]]  # DiLoCo's global parameters and outer momentum
+    members_changed: bool  # never stored: the other keys were saved by other ranks than there are now
+    has_newcomers: bool  # with members_changed: some rank did not train with the others just before
 
 
 @dataclass
