@@ -6,8 +6,9 @@ from hypothesis import strategies as st
 
 from decent import build_topology
 from decent.codecs.base import INT1, bytes_per_value
-from decent.codecs.int1 import Signs, as_reference, find_padding
+from decent.codecs.int1 import Signs, as_reference
 from decent.codecs.reference import SignRounding
+from decent.replica.flat import find_padding
 from decent.topology import BLOCK, SIGN_GROUP, make_symmetric
 
 SEEDS = st.integers(0, 2**32)
