@@ -7,7 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.codecs.int8 import factor_mixing_matrix
+from decent.codecs.int8 import factor_mixing_matrix, plan_modulo
 from decent.topology import BLOCK, TOPOLOGIES, RoundOrder, build_topology, choose_part, make_symmetric
 
 
@@ -242,3 +242,25 @@ def test_blocks_see_their_rounds_in_order_however_the_fragments_change(n, phases
 
     for rounds in rounds_by_block:
         assert np.all((np.diff(rounds) - 1) % topology.period == 0)
+
+
+@pytest.mark.parametrize("island_size", [1, 2])
+@pytest.mark.parametrize("n_islands", range(3, 14))
+def test_one_slow_machine_in_any_position_does_not_stop_the_mixing(n_islands, island_size):
+    for slow in range(n_islands):
+        shares = tuple(2 if rank // island_size == slow else 239 for rank in range(n_islands * island_size))
+        topology = build_topology("exp", n_islands * island_size, island_size, island_size, shares)
+        plan_modulo(topology)  # This raises if int8 cannot be sent.
+
+        between_islands = product_of_period(topology)[::island_size, ::island_size]
+        second_eigenvalue = np.sort(np.abs(np.linalg.eigvals(between_islands)))[-2]
+        assert second_eigenvalue ** (5 / topology.period) < 0.5, "five steps must halve the disagreement"
+
+
+def test_only_unequal_shares_replace_a_directed_topology():
+    directed = build_topology("exp", 5, 1)
+    assert build_topology("exp", 5, 1, shares=(3,) * 5).rounds == directed.rounds
+    assert build_topology("exp", 4, 1, shares=(1, 2, 3, 4)).name == "exp"
+
+    # A checkpoint's codec state is valid only for the same rounds, which it recognizes by the name.
+    assert directed.with_shares((1, 2, 3, 4, 5)).name != directed.name
