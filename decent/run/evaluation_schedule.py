@@ -1,0 +1,103 @@
+"""Spacing the evaluations of a `decent join` run, so that they take about 5% of its time.
+
+An evaluation averages the whole model over all machines, which takes many minutes on a slow link. So when one is due by
+log.eval_interval, it is put off until training has run for 19 times its pause since the last one. The pause is that of
+the last evaluation. Before this process has made one, it is estimated from the bandwidth and the time of a step.
+"""
+
+import math
+
+from loguru import logger
+
+from decent.ranks.launch import Note, Notes
+from decent.ranks.link_probe import Connection
+from decent.ranks.world import World
+from decent.run import Config
+from decent.run.reporting.run_log import RunLog
+
+_TIME_FRACTION = 0.05
+_TOLERANCE = 0.1  # Steps vary, so an evaluation may come earlier by this fraction of its interval.
+_MAX_INITIAL_TRANSFER_S = 60  # A longer one is not worth the loss of the initial weights.
+_FORWARD_FRACTION = 1 / 3  # of the time of a training step
+
+
+class EvaluationSchedule:
+    """Decides, in the same way on all ranks, after which steps to evaluate.
+
+    Args:
+        slowest: the slowest connection between two machines, if there are several.
+    """
+
+    def __init__(self, world: World, cfg: Config, log: RunLog, slowest: Connection | None) -> None:
+        self._world = world
+        self._cfg = cfg
+        self._log = log
+        self._put_off_until: int | None = None
+
+        # The mean is a ring all-reduce in float32.
+        self._transfer_s = 0.0
+        if slowest is not None and not cfg.train.backend_facts.replicas_are_equal:
+            n_bytes = 4 * log.gpt.num_params(non_embedding=False)
+            self._transfer_s = 2 * (world.world_size - 1) / world.world_size * n_bytes / slowest.bytes_per_s
+
+    @property
+    def allows_initial_evaluation(self) -> bool:
+        """Return whether new weights or new data may be evaluated before the first step."""
+        return self._transfer_s <= _MAX_INITIAL_TRANSFER_S
+
+    def is_due(self, step: int) -> bool:
+        """Return whether to evaluate after this step. A collective at the steps at which one may be due."""
+        n_steps = self._cfg.train.n_steps
+        if step == n_steps:
+            return True
+
+        may_be_due = self._cfg.evaluates_after(step) if self._put_off_until is None else step >= self._put_off_until
+        if not may_be_due:
+            return False
+
+        # The ranks' clocks differ, so rank 0 decides.
+        steps_since, interval, pause_s = self._world.all_gather(self._measure_interval())[0]
+        if steps_since >= (1 - _TOLERANCE) * interval:
+            self._put_off_until = None
+            return True
+
+        self._put_off_until = step - steps_since + interval
+        logger.info(
+            f"An evaluation takes about {pause_s:,.1f} s, so the evaluation interval is {interval:,} steps "
+            f"({_TIME_FRACTION:.0%} of the time); the next one is after step {min(self._put_off_until, n_steps):,}"
+        )
+        return False
+
+    def _measure_interval(self) -> tuple[int, int, float]:
+        """Return the steps since the last evaluation, the steps that should lie between two, and the pause of one."""
+        since = self._log.since_evaluation
+        if since.step == 0 or since.train_time_s <= 0:
+            return since.step, 0, 0.0
+        step_s = since.train_time_s / since.step
+
+        pause_s = self._log.evaluation_s
+        if not self._log.has_evaluated:  # An earlier process may have had fewer or faster members.
+            pause_s = max(pause_s, self._transfer_s + self._count_batches() * _FORWARD_FRACTION * step_s)
+
+        training_s = pause_s * (1 - _TIME_FRACTION) / _TIME_FRACTION
+        return since.step, math.ceil(training_s / step_s), pause_s
+
+    def _count_batches(self) -> float:
+        """Return the number of global batches in an evaluation, of both splits."""
+        batch_size = self._cfg.train.global_batch_size
+        at_most = self._cfg.log.eval_steps * batch_size
+        setup = self._log.eval_setup
+        return sum(int(setup.get(f"{split}_sequences", at_most)) for split in ("val", "train")) / batch_size
+
+
+def plan_evaluations(world: World, cfg: Config, log: RunLog, slowest: Connection | None) -> EvaluationSchedule | None:
+    """Return the schedule, or None if the first machine's command line fixes the interval. A collective."""
+    is_fixed = world.all_gather(Notes.of(world).read(Note.HAS_EVAL_INTERVAL))[0]
+    if is_fixed:
+        return None
+
+    logger.info(
+        f"Evaluations: every {cfg.log.eval_interval:,} steps, or more rarely if they would take over "
+        f"{_TIME_FRACTION:.0%} of the time; for a fixed interval, pass log.eval_interval on the first machine"
+    )
+    return EvaluationSchedule(world, cfg, log, slowest)
