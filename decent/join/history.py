@@ -1,0 +1,75 @@
+"""What `decent join` remembers of a run between two commands: join.json, in the run directory of every machine.
+
+Workers resume from the newest state on any disk, so that a crash of the first machine loses nothing. To go back on
+purpose, its user removes checkpoints there. The file tells the two cases apart, because it names the newest checkpoint
+that the disk had. Every machine learns of such a *rollback* before it next enters, however late that is, and sets its
+later checkpoints aside.
+"""
+
+from collections.abc import Mapping
+from contextlib import suppress
+from datetime import UTC, datetime
+from pathlib import Path
+
+from loguru import logger
+from pydantic import BaseModel
+
+from decent.files.atomic import log_write_errors, new_file
+from decent.run.checkpoint.resume import set_aside_after
+from decent.run.checkpoint.storage import list_checkpoints, step_of
+
+_FILE_NAME = "join.json"
+
+
+class _Record(BaseModel, frozen=True):
+    step: int = 0  # of the newest checkpoint on this disk
+    members: dict[str, str] = {}  # the names, by machine id, of those that last trained with the first machine
+    rollbacks: dict[str, int] = {}  # the steps to which the run has gone back, by the time at which it did
+
+
+class History:
+    """One machine's join.json.
+
+    Attributes:
+        members: the machines with which the run last trained, as in _Record.
+        rollbacks: those that this machine knows of, as in _Record.
+    """
+
+    def __init__(self, run_dir: Path) -> None:
+        self._run_dir = run_dir
+        self._saved: _Record | None = None
+        with suppress(OSError, ValueError):
+            self._saved = _Record.model_validate_json((run_dir / _FILE_NAME).read_bytes())
+
+        self.members = dict(self._saved.members) if self._saved else {}
+        self.rollbacks = dict(self._saved.rollbacks) if self._saved else {}
+
+    def notice_rollback(self) -> None:
+        """On the first machine: record a rollback if checkpoints have been removed, or if there is no file to tell."""
+        step = self._newest_step()
+        if self._saved and step >= self._saved.step:
+            return
+
+        if self._saved:
+            logger.info(f"The checkpoint of step {self._saved.step} is gone, so all machines go back to step {step}")
+        if self._run_dir.exists():
+            self.rollbacks[datetime.now(UTC).isoformat()] = step
+
+    def follow_rollbacks(self, rollbacks: Mapping[str, int]) -> None:
+        """On another machine: set aside the checkpoints that the run has abandoned in this machine's absence."""
+        missed_steps = [step for time, step in rollbacks.items() if time not in self.rollbacks]
+        self.rollbacks = dict(rollbacks)
+        if missed_steps:
+            set_aside_after(self._run_dir / "checkpoint", min(missed_steps))
+            self.save()
+
+    def save(self) -> None:
+        """Bring the file up to date, if the run directory exists."""
+        record = _Record(step=self._newest_step(), members=self.members, rollbacks=self.rollbacks)
+        if record != self._saved and self._run_dir.exists():
+            self._saved = record
+            with log_write_errors(_FILE_NAME), new_file(self._run_dir / _FILE_NAME) as file:
+                file.write(record.model_dump_json(indent=2).encode())
+
+    def _newest_step(self) -> int:
+        return max(map(step_of, list_checkpoints(self._run_dir / "checkpoint")), default=0)
