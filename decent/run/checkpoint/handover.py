@@ -26,6 +26,7 @@ from decent.backend import InFlight
 from decent.ranks.collectives import PIECE_BYTES, checksum, plan_transfers, send_along_
 from decent.ranks.launch import is_started_by_join
 from decent.ranks.world import World
+from decent.replica.flat import ALIGNMENT
 from decent.run import Config
 from decent.run.checkpoint import storage
 from decent.run.checkpoint.format import CheckpointIndex, DamagedCheckpoint, Handover, Start, WorkerState
@@ -230,5 +231,12 @@ def _find_global_parameters(tensors: Sequence[Tensor], in_flight: InFlight) -> M
 
     parameters = [tensor for tensor in tensors if tensor.requires_grad]
     dtypes = sorted({p.dtype for p in parameters}, key=str)
-    buffers = dict(zip(dtypes, in_flight["outer"][0], strict=True))
-    return {p: buffers[p.dtype].as_strided(p.shape, p.stride(), p.storage_offset()) for p in parameters}
+    buffers, _ = in_flight["outer"]
+
+    global_values = {}
+    for dtype, buffer in zip(dtypes, buffers, strict=True):
+        offset = 0
+        for p in (p for p in parameters if p.dtype == dtype):
+            global_values[p] = buffer[offset:].as_strided(p.shape, p.stride())
+            offset += math.ceil(p.numel() / ALIGNMENT) * ALIGNMENT
+    return global_values

@@ -1,0 +1,234 @@
+"""Changes of members under `decent join`: what each machine starts from, and how many bytes that takes."""
+
+import os
+import re
+import shutil
+from typing import NamedTuple
+
+import pytest
+import torch
+
+from decent.run.checkpoint.handover import MAX_MISSED_STEPS, WARMUP_STEPS
+from tests.support.checkpoints import assert_equal, assert_means
+from tests.support.faults import CRASH, at_call, is_rank, on_rank
+
+pytestmark = [pytest.mark.fault, pytest.mark.linux]
+
+SETTINGS = (
+    "log.run_name=ours log.eval_interval=1000 log.eval_steps=1 log.keep_checkpoints=9 model.n_embd=128 "
+    "train.global_batch_size=12 train.lr_schedule.name=constant train.optim.name=muon train.comm_dtype=int8 "
+    "train.fragments=2"
+)
+
+# Each worker stores the state with which it begins its first step, and the bytes that it has received until then.
+UNDER_JOIN = """
+import copy, decent.run.job, torch
+from pathlib import Path
+from tests.multirank.workers import bytes_received
+machine = Path(next(argument for argument in argv[::-1] if argument.startswith("log_dir="))[8:])
+(machine / "notes").mkdir(parents=True, exist_ok=True)
+os.environ["DECENT_JOIN_NOTES"] = f"{machine}/notes"
+
+def plan_batches(run, model, dataset, autocast, optimizer, original=decent.run.job.Run.plan_batches):
+    plan = original(run, model, dataset, autocast, optimizer)
+    state = {"model": model.module.state_dict(), "optimizer": optimizer.state_dict()["state"]}
+    settings = (str(getattr(model, "comm_dtype", None)), getattr(model, "fragments", None))
+    torch.save((model.step, state, bytes_received(), settings), machine.parent / f"start{run.world.rank}")
+    return plan
+decent.run.job.Run.plan_batches = plan_batches
+"""
+
+
+class Started(NamedTuple):
+    step: int
+    state: dict
+    received_bytes: int
+    settings: tuple
+
+    @property
+    def bytes_per_parameter(self):
+        return self.received_bytes / sum(tensor.numel() for tensor in self.state["model"].values())
+
+
+class Friends:
+    """Machines named by one letter, each with its own disk. The workers run as if `decent join` had started them."""
+
+    def __init__(self, launcher, directory, *overrides):
+        self.launcher = launcher
+        self.directory = directory
+        self.overrides = (*SETTINGS.split(), *overrides)
+
+    def train(self, machines, *overrides, until, workers=1, first="", code=0):
+        """Train up to a step, and return how each rank started."""
+        for owner in self.directory.glob("*/ours/owner.json"):
+            os.utime(owner, (0, 0))
+        for start in self.directory.glob("start*"):
+            start.unlink()
+
+        self.run = self.launcher.run(
+            *self.overrides,
+            *overrides,
+            f"train.n_steps={until}",
+            n=workers * len(machines),
+            nodes=len(machines),
+            log_dirs=[self.directory / name for name in machines],
+            first=UNDER_JOIN + first,
+            timeout_s=25,
+            code=code,
+        )
+        return [Started(*torch.load(path)) for path in sorted(self.directory.glob("start*"))]
+
+    def saved(self, machine, name):
+        """Return the states of a checkpoint on a machine's disk."""
+        paths = sorted((self.directory / machine / "ours/checkpoint").glob(f"step-*0{name}/worker-*.pt"))
+        states = [state for state in map(torch.load, paths) if "model" in state]
+        return [{"model": state["model"], "optimizer": state["parts"]["optimizer"]["state"]} for state in states]
+
+
+@pytest.fixture(scope="module")
+def three_at_step_4(launcher, tmp_path_factory):
+    directory = tmp_path_factory.mktemp("friends")
+    Friends(launcher, directory).train("abc", until=4)
+    return directory
+
+
+@pytest.fixture
+def friends(launcher, three_at_step_4, tmp_path):
+    """Provide the machines a, b and c, which have trained together up to step 4."""
+    shutil.copytree(three_at_step_4, tmp_path, dirs_exist_ok=True)
+    for owner in tmp_path.glob("*/ours/owner.json"):  # Otherwise the copies would count as other runs.
+        owner.write_text(owner.read_text().replace(str(three_at_step_4), str(tmp_path)))
+    return Friends(launcher, tmp_path)
+
+
+def assert_kept(started, saved):
+    assert_equal(dict(started.state["model"]), dict(saved["model"]))
+    assert_equal(started.state["optimizer"], saved["optimizer"])
+
+
+def assert_received(started, donor_model):
+    assert_equal(dict(started.state["model"]), {name: x.bfloat16().float() for name, x in donor_model.items()})
+    assert not any(state["exp_avg"].any() for state in started.state["optimizer"].values())
+    assert 2 < started.bytes_per_parameter < 2.3
+
+
+def test_leave_and_early_return_move_no_model(friends):
+    c, a = friends.train("ca", until=6)
+    assert_kept(a, *friends.saved("a", 4))
+    assert_kept(c, *friends.saved("c", 4))
+    assert max(a.bytes_per_parameter, c.bytes_per_parameter) < 0.3
+
+    started = friends.train("abc", until=7)
+    assert [rank.step for rank in started] == [6, 6, 6]
+    assert_kept(started[1], *friends.saved("b", 4))
+    assert max(rank.bytes_per_parameter for rank in started) < 0.3
+
+
+def test_newcomers_get_two_bytes_per_parameter_from_different_donors_and_warm_up(friends):
+    a, d, b, e = friends.train("adbe", until=6)
+    assert_received(d, a.state["model"])
+    assert_received(e, b.state["model"])
+    assert max(a.bytes_per_parameter, b.bytes_per_parameter) < 0.3
+    assert all(re.search(r"Sending the model .*: \d+kB\n.*Sent \d+kB", errors) for errors in friends.run.errors)
+
+    # The warmup goes on after another restart.
+    friends.train("ad", until=7)
+    learning_rates = []
+    for machine in "ad":
+        [path] = friends.directory.glob(f"{machine}/ours/checkpoint/step-*07/worker-*.pt")
+        learning_rates.append(torch.load(path)["parts"]["optimizer"]["param_groups"][1]["lr"])
+    assert learning_rates == pytest.approx([1e-2, 1e-2 * 3 / WARMUP_STEPS])
+
+
+def test_newest_state_wins_although_the_first_machine_has_an_old_one(friends):
+    newest_step = 5 + MAX_MISSED_STEPS
+    friends.train("b", until=newest_step)
+    (friends.directory / "b/notes/has_trained").unlink()
+
+    a, b = friends.train("ab", until=newest_step + 1)
+    assert a.step == newest_step
+    assert_received(a, b.state["model"])
+
+
+def test_state_of_the_same_step_is_not_kept_if_it_was_trained_apart(friends):
+    step = 5 + MAX_MISSED_STEPS
+    friends.train("a", until=step)
+    friends.train("b", until=step)
+
+    a, b = friends.train("ab", until=step + 1)
+    assert_received(b, a.state["model"])
+
+
+def test_survivors_of_a_crash_keep_their_states_of_different_steps_and_the_codec(friends):
+    auto = ("train.comm_dtype=auto", "train.fragments=auto")
+    choose = """
+def choose(tuner, moments, original=decent.gossip.autotune.AutoTuner.choose):
+    original(tuner, moments)
+    return decent.codecs.base.INT1, 3
+decent.gossip.autotune.AutoTuner.choose = choose
+"""
+    for config in friends.directory.glob("*/ours/config.toml"):
+        config.write_text(config.read_text().replace('"int8"', '"auto"'))
+    (friends.directory / "c/notes/has_trained").unlink()
+
+    lose_peer = "import decent.errors; raise decent.errors.PeerError('rank 2 was lost')"
+    faults = at_call(4, "DecentDP.mix", lose_peer, when=is_rank(1)) + at_call(4, "DecentDP.exchange", "pass")
+    faults += at_call(5, "DecentDP.mix", CRASH, when=is_rank(2))
+    friends.train("acb", *auto, until=99, first=choose + faults, code=None)
+
+    [a_step], [c_step] = (
+        [int(path.name[5:14]) for path in friends.directory.glob(f"{machine}/ours/checkpoint/*-left")]
+        for machine in "ac"
+    )
+    assert c_step == 7 < a_step
+
+    c, a = friends.train("ca", *auto, "train.shares=auto", until=a_step + 1)
+    assert a.step == c.step == a_step
+    assert_kept(a, *friends.saved("a", f"{a_step}-left"))
+    assert_kept(c, *friends.saved("c", "7-left"))
+    assert a.settings == c.settings == ("torch.int1", 3)
+
+
+def test_damaged_state_is_replaced_and_a_lost_donor_costs_nothing(friends):
+    [path] = friends.directory.glob("b/ours/checkpoint/step-*04/worker-*.pt")
+    path.write_bytes(b"damaged")
+
+    lose_donor = on_rank(0, "decent.run.checkpoint.handover.send_along_ = lambda *_: os._exit(137)")
+    friends.train("ab", until=5, first="decent.Liveness.TIMEOUT_S = 1\n" + lose_donor, code=None)
+    assert friends.run.codes == [137, 1]
+    assert not list(friends.directory.glob("b/ours/checkpoint/*-left"))
+
+    b, c = friends.train("bc", until=5)
+    assert_received(b, c.state["model"])
+
+
+def test_islands_split_and_merge_on_their_own_disks(friends):
+    started = friends.train("ad", "train.island_size=1", until=6, workers=2)
+    for rank in started[:2]:
+        assert_kept(rank, *friends.saved("a", 4))
+    assert started[1].bytes_per_parameter < 0.3
+
+    started = friends.train("da", "train.island_size=2", until=7, workers=2)
+    assert_equal(started[0].state, started[1].state)
+    assert_means(started[0].state["model"], [state["model"] for state in friends.saved("d", 6)], atol=1e-7)
+    assert max(rank.bytes_per_parameter for rank in started) < 0.4
+
+
+def test_initial_weights_that_differ_are_sent_in_bfloat16(launcher, tmp_path):
+    other_build = """
+normal_ = torch.nn.init.normal_
+torch.nn.init.normal_ = lambda x, mean=0, std=1, **_: normal_(x, mean, 1.001 * std)
+"""
+    a, b = Friends(launcher, tmp_path).train("ab", until=3, first=on_rank(1, other_build))
+    assert_received(b, a.state["model"])
+    assert_equal(a.state["model"], b.state["model"])
+
+
+@pytest.mark.parametrize("backend", ["pytorchddp", "diloco"])
+def test_backends_that_need_equal_states_get_the_whole_newest_one(launcher, tmp_path, backend):
+    friends = Friends(launcher, tmp_path, f"train.backend={backend}", "train.comm_dtype=float32", "train.fragments=1")
+    friends.overrides += ("train.outer_every=2",) * (backend == "diloco")
+    friends.train("b", until=3)
+
+    for rank in friends.train("ab", until=4):
+        assert_kept(rank, *friends.saved("b", 3))
