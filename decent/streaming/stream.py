@@ -19,6 +19,8 @@ from decent.streaming.exchange import FragmentExchange
 from decent.streaming.plan import OuterRates, default_outer_rates
 from decent.streaming.repair import resend_differing_
 
+_NO_STATE = -1  # in place of the step at which a rank has saved z
+
 
 class Stream:
     """Keeps the global parameters z moving, one fragment per step. All ranks call its methods together.
@@ -135,30 +137,35 @@ class Stream:
         members_changed = in_flight.get("members_changed", False)
         restore_(self.exchange.errors, in_flight.get("errors"))
         restore_(self.exchange.owner_errors, None if members_changed else in_flight.get("owner_errors"))
-        self._agree_on_outer_state(in_flight)
+
+        # The rank that has come furthest is the source of all that the ranks share. A newcomer has saved no z.
+        saved_step = in_flight.get("outer_step", 0) if "outer" in in_flight else _NO_STATE
+        per_rank = World.from_env().all_gather((saved_step, in_flight.get("gossip_every")))
+        saved_steps = [step for step, _ in per_rank]
+        source = saved_steps.index(max(saved_steps))
+        _, saved_fragments = per_rank[source]
+
+        if _NO_STATE in saved_steps and saved_steps[source] != _NO_STATE:
+            self._round_like_newcomers_()
+        self._repair_(source, saved_fragments or 1)
 
         if self._tuner is not None:
-            saved_fragments = None if in_flight.get("has_newcomers") else in_flight.get("gossip_every")
             self._tuner.forget()
-            self.n_fragments = None if saved_fragments is None else self._tuner.keep(saved_fragments)
+            chooses_again = saved_fragments is None or in_flight.get("has_newcomers")
+            self.n_fragments = None if chooses_again else self._tuner.keep(saved_fragments)
 
         if in_flight["step"] > 0 and self.n_fragments is not None:
             self.start(in_flight["step"])
 
-    def _agree_on_outer_state(self, in_flight: InFlight) -> None:
-        """Give all ranks the z and v of the rank that has come furthest. A collective."""
-        saved_step = in_flight.get("outer_step", 0) if "outer" in in_flight else -1
-        per_rank = World.from_env().all_gather((saved_step, in_flight.get("gossip_every") or 1))
-        saved_steps = [step for step, _ in per_rank]
-        source = saved_steps.index(max(saved_steps))
-        _, n_fragments = per_rank[source]
+    def _round_like_newcomers_(self) -> None:
+        """Keep only what a newcomer has received: z in bfloat16, and no v."""
+        for z, v in zip(self._global_parameters, self._velocities, strict=True):
+            if z.is_floating_point():
+                z.copy_(z.bfloat16())
+            v.zero_()
 
-        # A rank without a saved z is a newcomer, which has received z in bfloat16, and no v.
-        if min(saved_steps) < 0 <= max(saved_steps):
-            for z, v in zip(self._global_parameters, self._velocities, strict=True):
-                z.copy_(z.bfloat16() if z.is_floating_point() else z)
-                v.zero_()
-
+    def _repair_(self, source: int, n_fragments: int) -> None:
+        """Give all ranks the source's z and v, by resending the fragments that differ. A collective."""
         chunks = [chunk for fragment in range(n_fragments) for chunk in self.exchange.chunks_of(fragment, n_fragments)]
         were_outdated = resend_differing_([chunk.of(self._global_parameters) for chunk in chunks], source)
         resend_differing_([chunk.of(self._velocities) for chunk in chunks], source)
