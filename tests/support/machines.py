@@ -20,16 +20,17 @@ class Machine:
 
     Args:
         enter: returns the command line that runs a command on this machine. By default, that is this one.
+        step_s: is added to every training step.
     """
 
-    def __init__(self, launcher, directory, enter=lambda *command: list(command)):
+    def __init__(self, launcher, directory, enter=lambda *command: list(command), step_s=STEP_S):
         self.directory = directory
         self.enter = enter
         self.process = None
 
         directory.mkdir()
         (directory / "output").touch()
-        self.env = launcher.environment(directory, pace_steps(directory, step_s=STEP_S))
+        self.env = launcher.environment(directory, pace_steps(directory, step_s=step_s))
 
     def start(self, command):
         """Start a shell command, whose process id in its own namespace goes to the file `pid`."""
@@ -41,6 +42,13 @@ class Machine:
     def send(self, signal_name):
         pid = (self.directory / "pid").read_text().strip()
         subprocess.run(self.enter("sh", "-c", f"kill -{signal_name} {pid}"), cwd=self.directory, check=True)
+
+    def power_off(self):
+        """Kill the command and its workers."""
+        pid = (self.directory / "pid").read_text().strip()
+        kill = f"kill -KILL {pid} $(ps -o pid= --ppid {pid})"
+        subprocess.run(self.enter("sh", "-c", kill), cwd=self.directory, check=True)
+        self.exit_code()
 
     def exit_code(self, timeout_s=600):
         return self.process.wait(timeout_s)

@@ -1,4 +1,4 @@
-"""Runs the two-machine commands of docs/start.md on nodes whose host names resolve only to their own loopback."""
+"""Runs the two-machine commands of docs/machines.md on nodes whose host names resolve only to their own loopback."""
 
 import re
 import subprocess
@@ -19,20 +19,24 @@ echo 'hosts: files' >nsswitch && mount --bind nsswitch /etc/nsswitch.conf
 
 
 def commands(heading):
-    """Return the torchrun commands below a heading, the first one for the first machine."""
-    docs = (ROOT / "docs/start.md").read_text(encoding="utf-8").replace("\\\n", "")
+    """Return the torchrun commands of the first and the second machine, from the section with this heading."""
+    docs = (ROOT / "docs/machines.md").read_text(encoding="utf-8").replace("\\\n", "")
     [section] = re.findall(rf"^## {heading}$(.*?)^## ", docs, re.DOTALL | re.MULTILINE)
-    return re.findall(r"^    ((?:until )?torchrun .*)$", section, re.MULTILINE)
+    found = re.findall(r"^    ((?:\w+=1 )?torchrun .*)$", section, re.MULTILINE)
+    if len(found) == 2:
+        return found
+
+    [command] = found
+    on_first = command.replace("<first machine>", "localhost").replace("<this machine>", "<first machine>")
+    return [on_first, command.replace("<this machine>", "<second machine>")]
 
 
 @pytest.mark.lab
 @pytest.mark.slow
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("heading", ["Two machines without SLURM", "Two desktops that come and go"])
+@pytest.mark.parametrize("heading", ["Fixed machines with torchrun", "Elastic training with torchrun"])
 def test_two_machines_train_by_address(launcher, tmp_path, heading):
-    env = launcher.environment(
-        tmp_path, {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": str(int("until" in commands(heading)[0]))}
-    )
+    env = launcher.environment(tmp_path, None)
     env["PATH"] = f"{Path(sys.executable).parent}:{env['PATH']}"
     tiny_run = " ".join(launcher.arguments(None, ("train.n_steps=5", "train.timeout_s=60")))
     with build_lab(["unlimited"] * 2) as lab:
@@ -42,7 +46,7 @@ def test_two_machines_train_by_address(launcher, tmp_path, heading):
                 command = command.replace(placeholder, address)
             command = command.replace("last_call_timeout=5", "last_call_timeout=60")
             command = re.sub("nproc_per_node=gpu", "nproc_per_node=1", command)
-            command = re.sub(r"train\.py \S+", tiny_run, command).replace("sleep 60", "exit 1")
+            command = re.sub(r"train\.py \S+", tiny_run, command)
             line = lab.command(
                 "unshare",
                 "--mount",
