@@ -32,12 +32,14 @@ RESTART = 0.15
 PROBE = 0.35
 
 # After every training step, the worker records its process id and the bytes that its machine has received and sent.
+# Then it sleeps, so that it does not starve the processes that are starting.
 COUNT_BYTES = """
 def count_bytes(*_):
     if "RANK" in os.environ and os.path.exists(os.environ["DECENT_JOIN_NOTES"] + "/is_training"):
         counters = [open(f"/sys/class/net/eth0/statistics/{name}_bytes").read().strip() for name in ("rx", "tx")]
         with open("traffic", "a") as file:
             print(os.getpid(), *counters, file=file)
+        time.sleep(0.4)
 
 def watch_imports_to_count(event, arguments):
     if event == "import" and arguments[0] == "decent.run.start":
@@ -51,7 +53,7 @@ sys.addaudithook(watch_imports_to_count)
 def build_machines(lab, launcher, tmp_path):
     machines = []
     for node in lab.nodes:
-        machine = Machine(launcher, tmp_path / node, partial(lab.command, node=node, cwd=tmp_path / node), step_s=0.5)
+        machine = Machine(launcher, tmp_path / node, partial(lab.command, node=node, cwd=tmp_path / node), step_s=0)
         with open(machine.directory / "sitecustomize.py", "a") as file:
             file.write(COUNT_BYTES)
         machines.append(machine)
@@ -73,11 +75,11 @@ def bytes_of_last_restart(machine):
 @pytest.mark.timeout(1500)
 @pytest.mark.parametrize("method", METHODS)
 def test_every_change_takes_one_restart_and_sends_a_model_only_to_those_without(launcher, tmp_path, method):
-    settings = f"{SETTINGS} {METHODS[method]}"
+    settings = f"{ENDLESS} {SETTINGS} {METHODS[method]}"
     cfg = load_config(launcher.config, settings.split())
     n_parameters = cfg.model.n_parameters(cfg.train.context_length)
     follow = f"{JOIN} {FIRST_ADDRESS} data_dir={launcher.corpus}"
-    lead = f"{JOIN} {FIRST_ADDRESS} {launcher.config} data_dir={launcher.corpus} {ENDLESS} {settings}"
+    lead = f"{JOIN} {FIRST_ADDRESS} {launcher.config} data_dir={launcher.corpus} {settings}"
 
     with build_lab(RATES, latency_ms=20) as lab, stopping(*build_machines(lab, launcher, tmp_path)) as machines:
         first, witness, _, killed, leaver = machines
