@@ -5,6 +5,8 @@ so they share a VPN's hub much as they will in training. Each node sends two mes
 
     small messages   | first half, in which TCP speeds up | second half |
     the round trip                                         the bandwidth
+
+A small model gets short messages. If they end before TCP has filled a long link, the result is too low.
 """
 
 import os
@@ -25,7 +27,7 @@ _MAX_ROUNDS = 8  # With more nodes than this, not every pair is measured.
 _N_PINGS = 3  # The first one also waits for the peer. The fastest counts.
 
 # All rounds together send one bit per parameter, within these limits for each pair.
-_MIN_BYTES = 2**17
+_MIN_BYTES = 2**18
 _MAX_BYTES = 2**22
 
 # After a lost packet, both halves may be delivered at once. The second counts as at least this fraction of the time.

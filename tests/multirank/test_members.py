@@ -55,7 +55,7 @@ def test_log_names_who_comes_and_goes_and_only_a_join_measures_the_links():
         rows = [line for line in lines if re.search(r"Mbit/s +\d+ ms", line)]
         assert [re.findall(r"\d+ \(\d+%\)", row) for row in rows] == [["5 (50%)"], ["3 (30%)"], ["2 (20%)"]]
         assert ["this machine" in row for row in rows] == [rank == world.rank for rank in range(3)]
-        assert 2 * 2**17 < n_bytes < 3 * 2**17
+        assert 2 * 2**18 < n_bytes < 3 * 2**18
 
         # The same members restart.
         found, same_lines, n_bytes = start(world, shares=(5, 3, 2))
@@ -72,7 +72,7 @@ def test_log_names_who_comes_and_goes_and_only_a_join_measures_the_links():
             notes.remove(Note.IS_LEAVING)
         found, lines, n_bytes = start(world)
         assert lines[:2] == [f"{escaped} left the run", f"{escaped} #2 was lost"]
-        assert n_bytes > 2 * 2**17
+        assert n_bytes > 2 * 2**18
 
         # The first machine pauses the run.
         if world.rank == 0:

@@ -56,12 +56,10 @@ class Members:
         self._names = _choose_names(self._machines, self._previous.names)
 
         self._newcomers = [machine for machine in self._machines[1:] if machine.id not in self._previous.names]
+        self._measured = self._previous.connections  # Those to a former member still show how fast a machine is.
         if self._newcomers:
-            self._connections = self._measure(n_parameters)
-        else:
-            self._connections = [
-                (a, b, connection) for a, b, connection in self._previous.connections if {a, b} <= self._names.keys()
-            ]
+            self._measured = self._measure(n_parameters)
+        self._connections = [(a, b, connection) for a, b, connection in self._measured if {a, b} <= self._names.keys()]
 
     @property
     def slowest_connection(self) -> Connection | None:
@@ -115,7 +113,7 @@ class Members:
 
     def _link_of(self, id_: str) -> Connection | None:
         """Return a machine's median round trip, and its bandwidth to its fastest peer, which limits it the least."""
-        connections = [connection for a, b, connection in self._connections if id_ in (a, b)]
+        connections = [connection for a, b, connection in self._measured if id_ in (a, b)]
         if not connections:
             return None
         return Connection(
@@ -155,7 +153,7 @@ class Members:
 
     def _write_note(self, leaving: list[str]) -> None:
         if self._world.rank == self._local.ranks[0]:
-            record = _Record(own_id=self._local.id, names=self._names, connections=self._connections, leaving=leaving)
+            record = _Record(own_id=self._local.id, names=self._names, connections=self._measured, leaving=leaving)
             self._notes.write(Note.MEMBERS, record.model_dump())
 
 
