@@ -8,9 +8,11 @@ from typing import NamedTuple
 import pytest
 import torch
 
+from decent.run.checkpoint.format import checkpoint_name
 from decent.run.checkpoint.handover import MAX_MISSED_STEPS, WARMUP_STEPS
 from tests.support.checkpoints import assert_equal, assert_means
-from tests.support.faults import CRASH, at_call, is_rank, on_rank
+from tests.support.faults import CRASH, at_call, on_rank
+from tests.support.launcher import free_port
 
 pytestmark = [pytest.mark.fault, pytest.mark.linux]
 
@@ -20,7 +22,7 @@ SETTINGS = (
     "train.fragments=2"
 )
 
-# Each worker stores the state with which it begins its first step, and the bytes that it has received until then.
+# Each worker stores the state with which it begins its first step, and the bytes that it has received for it.
 UNDER_JOIN = """
 import copy, decent.run.job, torch
 from pathlib import Path
@@ -28,12 +30,19 @@ from tests.multirank.workers import bytes_received
 machine = Path(next(argument for argument in argv[::-1] if argument.startswith("log_dir="))[8:])
 (machine / "notes").mkdir(parents=True, exist_ok=True)
 os.environ["DECENT_JOIN_NOTES"] = f"{machine}/notes"
+os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
+
+def open_run(run, *args, original=decent.run.job.Run.open):
+    run.received_before = bytes_received()  # The link has been measured by now.
+    return original(run, *args)
+decent.run.job.Run.open = open_run
 
 def plan_batches(run, model, dataset, autocast, optimizer, original=decent.run.job.Run.plan_batches):
     plan = original(run, model, dataset, autocast, optimizer)
+    received = bytes_received() - run.received_before
     state = {"model": model.module.state_dict(), "optimizer": optimizer.state_dict()["state"]}
     settings = (str(getattr(model, "comm_dtype", None)), getattr(model, "fragments", None))
-    torch.save((model.step, state, bytes_received(), settings), machine.parent / f"start{run.world.rank}")
+    torch.save((model.step, state, received, settings), machine.parent / f"start{run.world.rank}")
     return plan
 decent.run.job.Run.plan_batches = plan_batches
 """
@@ -72,15 +81,16 @@ class Friends:
             n=workers * len(machines),
             nodes=len(machines),
             log_dirs=[self.directory / name for name in machines],
-            first=UNDER_JOIN + first,
+            first=f"{UNDER_JOIN}os.environ['MASTER_PORT'] = '{free_port()}'\n{first}",
             timeout_s=25,
             code=code,
         )
         return [Started(*torch.load(path)) for path in sorted(self.directory.glob("start*"))]
 
-    def saved(self, machine, name):
+    def saved(self, machine, step, *, emergency=False):
         """Return the states of a checkpoint on a machine's disk."""
-        paths = sorted((self.directory / machine / "ours/checkpoint").glob(f"step-*0{name}/worker-*.pt"))
+        name = checkpoint_name(step, emergency=emergency)
+        paths = sorted((self.directory / machine / "ours/checkpoint").glob(f"{name}/worker-*.pt"))
         states = [state for state in map(torch.load, paths) if "model" in state]
         return [{"model": state["model"], "optimizer": state["parts"]["optimizer"]["state"]} for state in states]
 
@@ -171,9 +181,12 @@ decent.gossip.autotune.AutoTuner.choose = choose
         config.write_text(config.read_text().replace('"int8"', '"auto"'))
     (friends.directory / "c/notes/has_trained").unlink()
 
-    lose_peer = "import decent.errors; raise decent.errors.PeerError('rank 2 was lost')"
-    faults = at_call(4, "DecentDP.mix", lose_peer, when=is_rank(1)) + at_call(4, "DecentDP.exchange", "pass")
-    faults += at_call(5, "DecentDP.mix", CRASH, when=is_rank(2))
+    # Rank 1 notices the crash before its eighth update, which rank 0 has already made.
+    wait_for_rank_0 = "while not os.path.exists('updated'): time.sleep(0.01)\n"
+    lose_peer = "raise decent.errors.PeerError('rank 2 was lost')"
+    faults = on_rank(0, at_call(5, "ranks.signals.StopRequest.agreed", "open('updated', 'w').close()"))
+    faults += on_rank(1, at_call(4, "DecentDP.mix", wait_for_rank_0 + lose_peer))
+    faults += on_rank(2, at_call(5, "DecentDP.mix", wait_for_rank_0 + CRASH))
     friends.train("acb", *auto, until=99, first=choose + faults, code=None)
 
     [a_step], [c_step] = (
@@ -184,8 +197,8 @@ decent.gossip.autotune.AutoTuner.choose = choose
 
     c, a = friends.train("ca", *auto, "train.shares=auto", until=a_step + 1)
     assert a.step == c.step == a_step
-    assert_kept(a, *friends.saved("a", f"{a_step}-left"))
-    assert_kept(c, *friends.saved("c", "7-left"))
+    assert_kept(a, *friends.saved("a", a_step, emergency=True))
+    assert_kept(c, *friends.saved("c", 7, emergency=True))
     assert a.settings == c.settings == ("torch.int1", 3)
 
 

@@ -1,0 +1,234 @@
+"""Measure what changes of members under `decent join` cost in loss.
+
+    python -m scripts.lab.membership weekend returns warmup
+
+    weekend     five machines through a leave, a kill, a crash of the first one and two returns, against no events
+    returns     a machine that has missed some steps keeps its own state, or receives the model
+    warmup      the length of a newcomer's warmup
+    finetuning  the codecs restart from zero, or a newcomer joins, while DistilGPT-2 is fine-tuned
+
+Every machine is one worker of train.py with a directory of its own. This script takes the place of the agents: it
+starts the workers anew for each stage, which ends with a real signal. Finished runs are appended to
+docs/results/membership.jsonl, and are not repeated. docs/results/membership.md discusses them.
+"""
+
+import argparse
+import json
+import multiprocessing
+import os
+import shutil
+import signal
+import socket
+import sys
+from collections.abc import Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+from torch.optim import Optimizer
+
+import train
+from config import Config, load_config
+from decent import Backend, World
+from decent.ranks.launch import JOIN_VARIABLE
+from decent.ranks.network import LOOPBACK_ADDRESS, LOOPBACK_SETTINGS
+from decent.run.checkpoint import handover
+from model import GPT
+from scripts.experiments import make_corpus
+from scripts.lab.workers import Layout, workers_of
+
+_ROOT = Path(__file__).resolve().parents[2]
+_RESULTS = _ROOT / "docs/results/membership.jsonl"
+_SEEDS = (21, 22, 23)
+
+_COMMON = "log.run_name=ours log.eval_interval=1000000 log.keep_checkpoints=1 train.compile=false train.amp=false"
+_MUON = (
+    "train.optim.name=muon train.optim.embedding_beta2=0.99 train.optim.embedding_lr_factor=8 "
+    "train.lr_schedule.lr=0.016 train.lr_schedule.eta_min=0.0016"
+)
+_SMALL = f"docs/results/small.toml {_MUON}"
+_FINETUNING = (
+    "config/finetune.toml init_from=distilbert/distilgpt2 train.n_steps=16 train.global_batch_size=2 "
+    "train.context_length=32 train.lr_schedule.name=constant train.lr_schedule.warmup_steps=2 log.eval_steps=8"
+)
+
+_METHODS = {
+    "int1, 3 fragments": "train.comm_dtype=int1 train.fragments=3",
+    "streaming DiLoCo, 8 fragments": "train.backend=diloco train.streaming=true train.fragments=8",
+    "int8, 4 fragments": "train.comm_dtype=int8 train.fragments=4",
+}
+
+
+class _Stage(NamedTuple):
+    """The steps between two restarts. Each letter of `machines` is one machine, and the first has rank 0."""
+
+    machines: str
+    until: int | None = None  # the step in which the signal comes; None trains to the end
+    killed: str = ""  # the machine that gets SIGKILL. By default all get SIGTERM, as before a join or a leave.
+    max_missed_steps: int = handover.MAX_MISSED_STEPS
+    warmup_steps: int = handover.WARMUP_STEPS
+
+
+class _Run(NamedTuple):
+    method: str
+    variant: str
+    seed: int
+    arguments: str  # of train.py
+    stages: tuple[_Stage, ...]
+
+
+def _weekend() -> Iterator[_Run]:
+    events = (
+        _Stage("abcde", until=120),  # e leaves.
+        _Stage("abcd", until=200, killed="d"),
+        _Stage("abc", until=280),  # e returns.
+        _Stage("abce", until=380, killed="a"),
+        _Stage("abce", until=480),  # a is back with an old checkpoint. Then d returns.
+        _Stage("abcde"),
+    )
+    for method, overrides in _METHODS.items():
+        for seed in _SEEDS:
+            arguments = f"{_SMALL} {overrides} train.n_steps=600"
+            yield _Run(method, "no events", seed, arguments, (_Stage("abcde"),))
+            yield _Run(method, "events", seed, arguments, events)
+
+
+def _returns() -> Iterator[_Run]:
+    for n_missed in (5, 10, 20, 40):
+        yield from _with_return(f"{n_missed} missed, own state", n_missed, _Stage("abc", max_missed_steps=100))
+        yield from _with_return(f"{n_missed} missed, model", n_missed, _Stage("abc", max_missed_steps=0))
+
+
+def _warmup() -> Iterator[_Run]:
+    for warmup_steps in (1, 5, 20, 50):
+        yield from _with_return(f"{warmup_steps} steps", 40, _Stage("abc", warmup_steps=warmup_steps))
+
+
+def _with_return(variant: str, n_missed: int, last_stage: _Stage) -> Iterator[_Run]:
+    """Yield runs of 300 steps in which one of three machines leaves after step 200."""
+    method = "int1, 3 fragments"
+    stages = (_Stage("abc", until=200), _Stage("ab", until=200 + n_missed), last_stage)
+    for seed in _SEEDS[:2]:
+        yield _Run(method, variant, seed, f"{_SMALL} {_METHODS[method]} train.n_steps=300", stages)
+
+
+def _finetuning() -> Iterator[_Run]:
+    # Machines that come back in another order keep their states, but not those of their codecs.
+    variants = {"bitwise resume": "ab", "codec restarts from zero": "ba", "newcomer": "ac"}
+    for codec in ("int1", "int8"):
+        for variant, machines in variants.items():
+            arguments = f"{_FINETUNING} train.comm_dtype={codec} train.fragments=1"
+            yield _Run(codec, variant, _SEEDS[0], arguments, (_Stage("ab", until=3), _Stage(machines)))
+
+
+_STUDIES = {"weekend": _weekend, "returns": _returns, "warmup": _warmup, "finetuning": _finetuning}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("studies", nargs="+", choices=_STUDIES)
+    parser.add_argument("--only", default="", help='a part of "METHOD; VARIANT; SEED", to select runs')
+    parser.add_argument("--results", type=Path, default=_RESULTS, help="file of finished runs (default: %(default)s)")
+    args = parser.parse_args()
+
+    results_path = args.results.resolve()
+    results_path.touch()
+    records = [json.loads(line) for line in results_path.read_text().splitlines()]
+    finished = {(record["study"], record["method"], record["variant"], record["seed"]) for record in records}
+    os.chdir(_ROOT)
+
+    for study in args.studies:
+        runs = [run for run in _STUDIES[study]() if args.only in f"{run.method}; {run.variant}; {run.seed}"]
+        with TemporaryDirectory() as directory:
+            first_stages: dict[object, Path] = {}
+            for run in runs:
+                if (study, run.method, run.variant, run.seed) not in finished:
+                    line = json.dumps({"study": study, **_measure(run, Path(directory), first_stages)})
+                    print(line, flush=True)
+                    with open(results_path, "a") as file:
+                        print(line, file=file)
+
+
+def _measure(run: _Run, directory: Path, first_stages: dict[object, Path]) -> dict[str, object]:
+    """Train through all stages, and return the record of the run. Runs with the same first stage share it."""
+    arguments = [*run.arguments.split(), *_COMMON.split(), f"train.seed={run.seed}"]
+    make_corpus(load_config(arguments[0], arguments[1:]))
+
+    first_stage, *later_stages = run.stages
+    key = (*arguments, first_stage)
+    if key not in first_stages:
+        first_stages[key] = directory / str(len(first_stages))
+        _train(first_stage, arguments, first_stages[key])
+
+    disks = shutil.copytree(first_stages[key], directory / "disks")
+    for stage in later_stages:
+        _train(stage, arguments, disks)
+
+    run_dir = disks / run.stages[-1].machines[0] / "ours"
+    metrics = json.loads((run_dir / "metrics.jsonl").read_text().splitlines()[-1])
+    log = (run_dir / "train.log").read_text()
+    resumed_at = [int(line.rpartition(" ")[2]) for line in log.splitlines() if "Resumed from" in line]
+    shutil.rmtree(disks)
+
+    return {
+        "method": run.method,
+        "variant": run.variant,
+        "seed": run.seed,
+        "resumed_at": resumed_at,
+        "n_transfers": log.count("Sending the model"),
+        **{name: metrics[name] for name in ("step", "tokens", "val_loss", "loss", "consensus_distance")},
+    }
+
+
+def _train(stage: _Stage, arguments: Sequence[str], disks: Path) -> None:
+    for owner in disks.glob("*/ours/owner.json"):  # Otherwise a killed machine would wait for its directory.
+        os.utime(owner, (0, 0))
+    with socket.create_server((LOOPBACK_ADDRESS, 0)) as probe:
+        _, port = probe.getsockname()
+
+    n = len(stage.machines)
+    layout = Layout(n, workers_per_node=1, store_host=LOOPBACK_ADDRESS, store_port=port)
+    env = {**LOOPBACK_SETTINGS, "TORCHELASTIC_USE_AGENT_STORE": "False", "TORCHELASTIC_MAX_RESTARTS": "9"}
+    work = partial(_run_worker, stage, arguments, disks)
+
+    with workers_of(layout, range(n), work, multiprocessing.get_context("fork"), env=env) as workers:
+        for worker in workers:
+            worker.join()
+        exit_codes = [worker.exitcode for worker in workers]
+
+    if stage.killed:
+        expected = [-signal.SIGKILL if machine == stage.killed else 1 for machine in stage.machines]
+    else:
+        expected = [0 if stage.until is None else 128 + signal.SIGTERM] * n
+    if exit_codes != expected:
+        outputs = [(disks / machine / "output").read_text()[-2000:] for machine in stage.machines]
+        raise RuntimeError(f"{stage} ended with the exit codes {exit_codes}:\n{''.join(outputs)}")
+
+
+def _run_worker(stage: _Stage, arguments: Sequence[str], disks: Path) -> None:
+    machine = stage.machines[World.from_env().rank]
+    disk = disks / machine
+    (disk / "notes").mkdir(parents=True, exist_ok=True)
+    os.environ[JOIN_VARIABLE] = str(disk / "notes")
+    os.dup2(os.open(disk / "output", os.O_WRONLY | os.O_CREAT | os.O_TRUNC), sys.stderr.fileno())
+
+    handover.MAX_MISSED_STEPS = stage.max_missed_steps
+    handover.WARMUP_STEPS = stage.warmup_steps
+
+    def wrap(gpt: GPT, cfg: Config, world: World, optimizer: Optimizer) -> Backend:
+        model = train.data_parallel(gpt, cfg, world, optimizer)
+
+        def send_signal(*_: object) -> None:
+            if model.step + 1 == stage.until and stage.killed in ("", machine):
+                os.kill(os.getpid(), signal.SIGKILL if stage.killed else signal.SIGTERM)
+
+        optimizer.register_step_post_hook(send_signal)
+        return model
+
+    sys.argv[1:] = [*arguments, f"log_dir={disk}"]
+    sys.exit(train.main(wrap=wrap))
+
+
+if __name__ == "__main__":
+    main()
