@@ -5,49 +5,46 @@ when a rank is lost during an exchange: some survivors have then applied that fr
 """
 
 from collections.abc import Sequence
-from functools import partial
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
 
-from decent.ranks import groups
-from decent.ranks.collectives import checksum
-from decent.ranks.waiting import as_network_error, run_interruptibly
+from decent.ranks.collectives import PIECE_BYTES, Hop, checksum, send_along_
+from decent.ranks.groups import CPU
 from decent.ranks.world import World
 
 
 @torch.no_grad()
-def resend_differing_(pieces: Sequence[Tensor], source: int) -> list[bool]:
+def resend_differing_(tensors: Sequence[Tensor], source: int) -> list[bool]:
     """Give all ranks the source's values of 1-D tensors, and return which of this rank's have changed. A collective.
 
-    A piece is sent only to ranks whose checksum of it differs, and only once to each node.
+    A tensor is sent only to the ranks whose checksum of it differs, and only once to each node.
     """
     world = World.from_env()
     node_of_rank = world.find_nodes()
-    checksums = world.all_gather([checksum([piece]) for piece in pieces])  # by rank and piece
+    checksums = world.all_gather([checksum([tensor]) for tensor in tensors])
 
-    for index, piece in enumerate(pieces):
-        holders = [rank for rank in range(world.world_size) if checksums[rank][index] == checksums[source][index]]
-        receivers = [rank for rank in range(world.world_size) if rank not in holders]
+    has_changed = []
+    for tensor, by_rank in zip(tensors, zip(*checksums, strict=True), strict=True):
+        hops = _plan_hops([number == by_rank[source] for number in by_rank], node_of_rank, source)
+        has_changed.append(by_rank[world.rank] != by_rank[source])
+        if not hops:
+            continue
 
-        for receiver in receivers:
-            sender = next((rank for rank in holders if node_of_rank[rank] == node_of_rank[receiver]), source)
-            if world.rank in (sender, receiver):
-                _copy_between_(piece, sender=sender, receiver=receiver)
-            holders.append(receiver)
-        if receivers:
-            world.barrier()  # Without it, a rank with nothing to do would wait for all pieces under one timeout.
-
-    return [local != correct for local, correct in zip(checksums[world.rank], checksums[source], strict=True)]
+        on_host = tensor.to(CPU)
+        for piece in on_host.view(torch.uint8).split(PIECE_BYTES):
+            send_along_(hops, piece, world)
+        tensor.copy_(on_host)
+    return has_changed
 
 
-def _copy_between_(piece: Tensor, *, sender: int, receiver: int) -> None:
-    on_host = piece.to(groups.CPU)
-    is_sender = dist.get_rank() == sender
-    transfer = partial(dist.send, on_host, receiver) if is_sender else partial(dist.recv, on_host, sender)
+def _plan_hops(is_correct: Sequence[bool], node_of_rank: Sequence[int], source: int) -> list[Hop]:
+    """Return the sends, in order, that correct all ranks. Only the source sends to another node."""
+    sender_on_node = {node: rank for rank, node in enumerate(node_of_rank) if is_correct[rank]}
 
-    with as_network_error():
-        run_interruptibly(partial(transfer, group=groups.cpu_group), groups.CPU)
-    if not is_sender:
-        piece.copy_(on_host)
+    hops = []
+    for rank, node in enumerate(node_of_rank):
+        if not is_correct[rank]:
+            hops.append(Hop(sender_on_node.get(node, source), rank))
+            sender_on_node[node] = rank
+    return hops

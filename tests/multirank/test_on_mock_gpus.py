@@ -49,6 +49,7 @@ def use_every_wrapper(device):
     """Train, evaluate, save and resume."""
     gossip = product(("int8", "int1", "auto"), (1, 2))
     wrappers = [(DecentDP, {"comm_dtype": codec, "gossip_every": "auto", "island_size": k}) for codec, k in gossip]
+    wrappers += [(DiLoCo, {"streaming": True, "island_size": k}) for k in (1, 2)]
 
     for wrap, options in [*wrappers, (DiLoCo, {"every": 2, "comm_dtype": "int8"})]:
         model = wrap(nn.Linear(8, 8, device=device), **options)
@@ -152,6 +153,29 @@ def watch_the_copies(device):
 
 def test_copies_through_host_memory_follow_the_update_and_block_neither_the_host_nor_the_gpu(cuda_launcher):
     run_on_gpus(cuda_launcher, 2, "gloo", watch_the_copies)
+
+
+def watch_the_copies_of_streaming(device):
+    use_only_the_mock_clock()
+    compute_stream = torch.cuda.current_stream(device)
+    model = DiLoCo(nn.Linear(64, 64, device=device), streaming=True, fragments=1)
+    model.mix()
+    compute_stream.occupy(1.0)  # the update
+
+    with values.watch_copies() as copies:
+        model.exchange()
+        model._stream.exchange._background._running.result()
+        model.mix()
+
+    assert len(copies) == 4  # the all-to-all and the all-gather, in both directions
+    for copy in copies:
+        assert copy.thread is not threading.current_thread()
+        assert copy.stream is not compute_stream
+        assert copy.time_s >= compute_stream.done_s
+
+
+def test_streaming_copies_its_messages_through_host_memory_in_the_background(cuda_launcher):
+    run_on_gpus(cuda_launcher, 2, "gloo", watch_the_copies_of_streaming)
 
 
 def wait_while_the_gpu_computes(device):

@@ -17,6 +17,7 @@ METHODS = {
     "int8 with Muon": "comm_dtype=int8 gossip_every=auto optim.name=muon shares=auto",
     "int1": "comm_dtype=int1",
     "ddp": "backend=pytorchddp optim.name=adamw micro_batch_size=4",
+    "streaming": "backend=diloco streaming=true fragments=3",
     "diloco": "backend=diloco outer_every=4",
     "diloco in int8": "backend=diloco outer_every=4 comm_dtype=int8",
 }

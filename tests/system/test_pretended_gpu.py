@@ -39,6 +39,7 @@ def run_on_fake_gpu(launcher, dtype, *keys, **env):
         ("float16", ["island_size=2", "comm_dtype=int8"]),
         ("bfloat16", ["island_size=2", "comm_dtype=int1"]),
         ("bfloat16", ["backend=diloco", "comm_dtype=int8", "outer_every=2"]),
+        ("bfloat16", ["backend=diloco", "streaming=true", "fragments=3"]),
     ],
 )
 def test_training_step_blocks_on_the_gpu_only_where_expected(launcher, dtype, options):

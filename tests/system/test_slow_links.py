@@ -42,6 +42,7 @@ METHODS = {
     "ddp": Method("train.backend=pytorchddp"),
     "ddp-16-bit": Method("train.backend=pytorchddp train.comm_dtype=bfloat16", n_nodes=2),
     "diloco": Method("train.backend=diloco train.outer_every=2"),
+    "streaming": Method("train.backend=diloco train.streaming=true train.fragments=1"),
     "diloco-int8": Method("train.backend=diloco train.outer_every=2 train.comm_dtype=int8"),
 }
 N_FAULTS = int(os.environ.get("N_FAULTS", len(METHODS)))

@@ -31,6 +31,7 @@ CASES = {  # A new backend is included automatically.
     "int8": ["train.topology=None", "train.comm_dtype=int8", "train.optim.name=muon", "train.gossip_every=4"],
     "islands": ["train.topology=exp", "train.island_size=2", "train.gossip_every=4"],
     "diloco": ["train.backend=diloco", "train.outer_every=5", "train.comm_dtype=int8"],
+    "streaming": ["train.backend=diloco", "train.streaming=true", "train.island_size=2", "train.fragments=4"],
 }
 
 
