@@ -31,6 +31,7 @@ together, in one line. [The method](method.md) explains the concepts behind the 
 | Set a list | `train.shares=3,1` or `"train.shares=[3, 1]"` |
 | Restore a key's default | `train.micro_batch_size=None` (in a file, omit the key) |
 | Switch the backend | `train.backend=diloco` (keys specific to the file's backend are dropped) |
+| Switch to streaming DiLoCo | `train.backend=diloco train.streaming=true` (`fragments` and `island_size` are kept) |
 
 In `log_dir`, `data_dir`, `checkpoint` and `init_from`, a leading `~` is expanded. An environment variable such as
 `$SCRATCH` is an error unless the shell expands it first.

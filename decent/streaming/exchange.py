@@ -235,6 +235,7 @@ class FragmentExchange:
             handshake = self._start_handshake(self._counterparts if self.is_timed else ())
 
             transfers = self._expect_transfers()
+            handshake.wait_until_sent()
 
             errors = [self._send_change(transfer) for transfer in transfers]
             handshake.wait()
