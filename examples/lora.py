@@ -1,13 +1,15 @@
-"""Fine-tune distilgpt2 with LoRA in an ordinary PyTorch loop, with gossip, DiLoCo or DDP.
+"""Fine-tune a language model with LoRA in an ordinary PyTorch loop, with gossip, DiLoCo or DDP.
 
     torchrun --standalone --nproc_per_node=2 examples/lora.py
     torchrun --standalone --nproc_per_node=2 examples/lora.py --resume log/lora/step-20
+    torchrun --standalone --nproc_per_node=2 examples/lora.py --model HuggingFaceTB/SmolLM2-135M --text notes.txt
 
-It needs `pip install transformers peft`. The text is the last ten State of the Union addresses.
+It needs `pip install transformers peft`. docs/own-loop.md has the commands for two machines.
 """
 
 import argparse
 import itertools
+import sys
 import time
 from collections.abc import Iterator
 from contextlib import nullcontext
@@ -24,11 +26,12 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import DataLoader, DistributedSampler, TensorDataset
-from transformers import AutoModelForCausalLM, AutoTokenizer, get_cosine_schedule_with_warmup
+from transformers import AutoModelForCausalLM, AutoTokenizer, PreTrainedModel, get_cosine_schedule_with_warmup
+from transformers.pytorch_utils import Conv1D
 
 from decent import DecentDP, DiLoCo, World
+from decent.errors import SetupError, first_line
 
-BASE_MODEL = "distilbert/distilgpt2"
 COMM_DTYPES = ["float32", "bfloat16", "int8", "int4", "int1", "auto"]
 Model = DecentDP | DiLoCo | DistributedDataParallel
 
@@ -39,8 +42,12 @@ def parse_args() -> argparse.Namespace:
     def add(option: str, default: object, text: str, **kwargs: Any) -> None:
         parser.add_argument(option, default=default, help=f"{text} (default: %(default)s)", **kwargs)
 
-    add("--backend", "gossip", "data-parallel method", choices=["gossip", "diloco", "ddp"])
-    add("--comm-dtype", "float32", "what gossip and DiLoCo send", choices=COMM_DTYPES)
+    add("--model", "distilbert/distilgpt2", "base model: a name on the Hugging Face Hub, or a directory")
+    add("--dtype", "float32", "precision of the base model", choices=["float32", "bfloat16"])
+    add("--text", None, "UTF-8 file to train on, in place of ten State of the Union addresses", type=Path)
+    add("--backend", "gossip", "data-parallel method", choices=["gossip", "diloco", "streaming", "ddp"])
+    add("--comm-dtype", "float32", "what gossip and blocking DiLoCo send", choices=COMM_DTYPES)
+    add("--transport", "nccl", "how GPUs communicate; host also connects a GPU with a CPU", choices=["nccl", "host"])
     add("--steps", 40, "optimizer steps", type=positive)
     add("--context-length", 32, "tokens per sequence", type=positive)
     add("--micro-batch-size", 1, "sequences per forward pass", type=positive)
@@ -51,7 +58,7 @@ def parse_args() -> argparse.Namespace:
     add("--resume", None, "checkpoint to continue from, such as log/lora/step-20", type=Path)
 
     args = parser.parse_args()
-    if args.backend == "ddp" and args.comm_dtype != "float32":
+    if args.backend in ("ddp", "streaming") and args.comm_dtype != "float32":
         parser.error(f"--comm-dtype {args.comm_dtype} needs --backend gossip or diloco")
     if args.backend == "diloco" and args.comm_dtype not in ("float32", "int8", "auto"):
         parser.error(f"--comm-dtype {args.comm_dtype} needs --backend gossip")
@@ -67,10 +74,14 @@ def positive(text: str) -> int:
 
 
 def train(args: argparse.Namespace, world: World) -> None:
+    with world.raise_on_all_ranks():
+        base_model, dataset = load_model_and_text(args)
+
     # The base model is frozen. Only the adapters train, so only they are sent.
     torch.manual_seed(0)
-    lora = LoraConfig(task_type="CAUSAL_LM", r=8, target_modules="all-linear", fan_in_fan_out=True)
-    module = get_peft_model(AutoModelForCausalLM.from_pretrained(BASE_MODEL), lora).to(world.device).train()
+    has_transposed_weights = any(isinstance(layer, Conv1D) for layer in base_model.modules())  # as GPT-2 has
+    lora = LoraConfig(task_type="CAUSAL_LM", r=8, target_modules="all-linear", fan_in_fan_out=has_transposed_weights)
+    module = get_peft_model(base_model, lora).to(world.device).train()
     assert isinstance(module, PeftModel)
     optimizer = torch.optim.AdamW([p for p in module.parameters() if p.requires_grad], lr=1e-3)
     scheduler = get_cosine_schedule_with_warmup(optimizer, args.steps // 10, args.steps)
@@ -78,6 +89,9 @@ def train(args: argparse.Namespace, world: World) -> None:
     if args.backend == "ddp":
         # All ranks already have the same weights. Broadcasting them would take minutes on a slow link.
         model = DistributedDataParallel(module, init_sync=False)
+    elif args.backend == "streaming":
+        model = DiLoCo(module, streaming=True)
+        model.attach(optimizer)
     else:
         wrapper = DecentDP if args.backend == "gossip" else DiLoCo
         model = wrapper(module, comm_dtype=args.comm_dtype)
@@ -85,10 +99,10 @@ def train(args: argparse.Namespace, world: World) -> None:
 
     torch.manual_seed(1 + world.rank)  # different dropout masks on every rank
     steps_done = load_checkpoint(args.resume, model, optimizer, scheduler) if args.resume else 0
-    batches = itertools.islice(micro_batches(args), steps_done * args.accum_steps, None)
+    batches = itertools.islice(micro_batches(dataset, args.micro_batch_size), steps_done * args.accum_steps, None)
     progress = Progress(steps_done)
 
-    # The loop is the same for all three backends.
+    # The loop is the same for all backends.
     for step in range(steps_done + 1, args.steps + 1):
         for micro_step in range(1, args.accum_steps + 1):
             tokens = next(batches).to(world.device)
@@ -114,16 +128,34 @@ def train(args: argparse.Namespace, world: World) -> None:
             print(f"Saved the adapter to {args.out / 'adapter'}")
 
 
-def micro_batches(args: argparse.Namespace) -> Iterator[Tensor]:
-    """Yield this rank's token ids, (micro-batch size, context length), epoch after epoch."""
-    text = "\n\n".join(sotu.raw(address) for address in sotu.fileids()[-10:])
-    tokens = torch.tensor(AutoTokenizer.from_pretrained(BASE_MODEL).encode(text, verbose=False))
-    dataset = TensorDataset(tokens.unfold(0, args.context_length, args.context_length))
+def load_model_and_text(args: argparse.Namespace) -> tuple[PreTrainedModel, TensorDataset]:
+    """Return the base model and the text's sequences of token ids, or raise a ValueError that names the option."""
+    if args.text is None:
+        text = "\n\n".join(sotu.raw(address) for address in sotu.fileids()[-10:])
+    else:
+        try:
+            text = args.text.read_text(encoding="utf-8")
+        except (OSError, UnicodeDecodeError) as error:
+            raise ValueError(f"--text {args.text} must be a UTF-8 file: {error}") from None
 
+    try:
+        tokenizer = AutoTokenizer.from_pretrained(args.model)
+        model = AutoModelForCausalLM.from_pretrained(args.model, dtype=args.dtype)
+    except (OSError, ValueError) as error:
+        raise ValueError(f"--model {args.model} cannot be loaded: {first_line(error)}") from None
+
+    tokens = torch.tensor(tokenizer.encode(text, verbose=False))
+    if len(tokens) < args.context_length:
+        raise ValueError(f"--text {args.text} has {len(tokens)} tokens, but a sequence needs {args.context_length}")
+    return model, TensorDataset(tokens.unfold(0, args.context_length, args.context_length))
+
+
+def micro_batches(dataset: TensorDataset, micro_batch_size: int) -> Iterator[Tensor]:
+    """Yield this rank's token ids, (micro-batch size, context length), epoch after epoch."""
     # The sampler gives all ranks equally many batches. With a generator of its own, the loader leaves the random
     # numbers of dropout alone, so skipping batches on a resume does not change them.
     sampler = DistributedSampler(dataset)
-    loader = DataLoader(dataset, args.micro_batch_size, sampler=sampler, generator=torch.Generator())
+    loader = DataLoader(dataset, micro_batch_size, sampler=sampler, generator=torch.Generator())
     for epoch in itertools.count():
         sampler.set_epoch(epoch)
         for (batch,) in loader:
@@ -184,5 +216,9 @@ class Progress:
 if __name__ == "__main__":
     arguments = parse_args()
     world = World.from_env()
-    with world.connected():  # like init_process_group(), but a lost rank ends the others within seconds
-        train(arguments, world)
+    try:
+        with world.connected(transport=arguments.transport):  # Unlike init_process_group(), it notices a lost rank.
+            train(arguments, world)
+    except SetupError as error:
+        print(error, file=sys.stderr)
+        sys.exit(error.exit_code)
