@@ -57,6 +57,15 @@ def test_diloco_has_the_attributes_that_it_inherited_from_gossip():
     assert (momentum == dist.get_rank()).all()
 
 
+@in_workers(1)
+def test_single_rank_may_reset_a_few_values_through_data():
+    model = DecentDP(net())
+    train(model, sgd(model), [0])
+    model.module[0].weight.data[101, 7] = 5
+    model.mix()
+    assert model.module[0].weight[101, 7] == 5
+
+
 @in_workers(2)
 def test_counts_may_be_whole_floats():
     for number in (float, np.float32, np.int64):
