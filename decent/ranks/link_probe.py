@@ -6,7 +6,7 @@ so they share a VPN's hub much as they will in training. Each node sends two mes
     small messages   | first half, in which TCP speeds up | second half |
     the round trip                                         the bandwidth
 
-A small model gets short messages. If they end before TCP has filled a long link, the result is too low.
+A small model gets short messages. If they end before TCP has filled a long link, the result is only a lower bound.
 """
 
 import os
@@ -33,12 +33,16 @@ _MAX_BYTES = 2**22
 # After a lost packet, both halves may be delivered at once. The second counts as at least this fraction of the time.
 _MIN_SECOND_HALF = 1 / 8
 
+# While TCP doubles its speed in every round trip, the second half takes fewer round trips than this, on any link.
+_MIN_ROUND_TRIPS = 2.5
+
 
 class Connection(NamedTuple):
     """The path between two nodes."""
 
     bytes_per_s: float  # in the slower direction
     round_trip_s: float
+    is_lower_bound: bool = False  # The probe was too short to fill the link.
 
 
 # The lowest bandwidth and the longest round trip between this process's peers, if the run has measured them.
@@ -54,9 +58,14 @@ def measure_connections(world: World, ranks: Sequence[int], n_parameters: int) -
     # Small messages would queue behind other pairs' large ones, so all round trips come first.
     round_trips_s = {peer: run_interruptibly(partial(_time_round_trip, peer), CPU) for peer in peers}
     world.barrier()
-    rates = {peer: run_interruptibly(partial(_measure_bandwidth, peer, n_bytes), CPU) for peer in peers}
 
-    seen_by = world.all_gather({peer: Connection(rates[peer], round_trips_s[peer]) for peer in peers})
+    incoming = {}
+    for peer, round_trip_s in round_trips_s.items():
+        half_s = run_interruptibly(partial(_time_second_half, peer, n_bytes), CPU)
+        is_lower_bound = half_s < _MIN_ROUND_TRIPS * round_trip_s
+        incoming[peer] = Connection(n_bytes / 2 / half_s, round_trip_s, is_lower_bound)
+
+    seen_by = world.all_gather(incoming)
     return {
         (rank, peer): worst_of([seen_by[rank][peer], seen_by[peer][rank]])
         for rank in ranks
@@ -67,10 +76,8 @@ def measure_connections(world: World, ranks: Sequence[int], n_parameters: int) -
 
 def worst_of(connections: Sequence[Connection]) -> Connection:
     """Return the lowest bandwidth together with the longest round trip."""
-    return Connection(
-        bytes_per_s=min(connection.bytes_per_s for connection in connections),
-        round_trip_s=max(connection.round_trip_s for connection in connections),
-    )
+    thinnest = min(connections, key=lambda connection: connection.bytes_per_s)
+    return thinnest._replace(round_trip_s=max(connection.round_trip_s for connection in connections))
 
 
 def _list_peers(rank: int, ranks: Sequence[int]) -> list[int]:
@@ -88,13 +95,13 @@ def _time_round_trip(peer: int) -> float:
     return min(_swap(peer, [_random_bytes(1)])[0] for _ in range(_N_PINGS))
 
 
-def _measure_bandwidth(peer: int, n_bytes: int) -> float:
-    """Return the bytes per second that arrive from a peer."""
+def _time_second_half(peer: int, n_bytes: int) -> float:
+    """Swap n_bytes with a peer, and return the seconds in which the second half of its bytes arrives."""
     halves = [_random_bytes(n_bytes // 2) for _ in range(2)]
     _swap(peer, [_random_bytes(1)])  # The peer may still be in its previous round.
 
     first_s, second_s = _swap(peer, halves)
-    return (n_bytes // 2) / max(second_s - first_s, _MIN_SECOND_HALF * second_s)
+    return max(second_s - first_s, _MIN_SECOND_HALF * second_s)
 
 
 def _swap(peer: int, messages: list[Tensor]) -> list[float]:

@@ -96,6 +96,18 @@ def test_log_names_the_machine_or_the_pair_that_limits_the_traffic():
         assert found.slowest_connection == Connection(1e6, 0.1)
 
 
+@in_workers(2, 1)
+def test_no_link_is_blamed_if_the_probe_ends_before_it_is_full():
+    for half_s, is_blamed in ((0.1, False), (1.0, True)):
+        with (
+            patch.object(link_probe, "_time_round_trip", return_value=0.1),
+            patch.object(link_probe, "_time_second_half", return_value=half_s),
+        ):
+            _, lines, _ = start(World.from_env())
+        assert ("is the slowest" in lines[-1]) == is_blamed
+        assert ["at least" in line for line in lines[-3:]] == [not is_blamed] * 3
+
+
 @in_workers(2)
 def test_auto_chooses_from_a_measured_link_without_a_probe_of_its_own():
     """Compute takes 1 s, of which a latency of 0.15 s leaves 0.75 s. The model has 2^16 bytes in int8."""

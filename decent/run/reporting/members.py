@@ -21,6 +21,7 @@ from decent.ranks.link_probe import Connection, measure_connections, worst_of
 from decent.ranks.network import listening_address
 from decent.ranks.world import World
 from decent.run.hardware.device import device_name
+from decent.run.progress import announce
 
 _CLEARLY_SLOWER = 1.5  # A machine is named as the limit if all others have this many times its bandwidth.
 
@@ -72,6 +73,7 @@ class Members:
 
     def log_start(self, world: World, batch_size: int) -> None:
         """Log the changes since the last start and the table. `world` has the ranks' final shares of the batch."""
+        announce(None)
         for id_, name in self._previous.names.items():
             if id_ not in self._names:
                 logger.info(f"{name} {'left the run' if id_ in self._previous.leaving else 'was lost'}")
@@ -116,10 +118,8 @@ class Members:
         connections = [connection for a, b, connection in self._measured if id_ in (a, b)]
         if not connections:
             return None
-        return Connection(
-            bytes_per_s=max(connection.bytes_per_s for connection in connections),
-            round_trip_s=statistics.median(connection.round_trip_s for connection in connections),
-        )
+        fastest = max(connections, key=lambda connection: connection.bytes_per_s)
+        return fastest._replace(round_trip_s=statistics.median(connection.round_trip_s for connection in connections))
 
     def _describe(self, machine: _Machine, world: World, batch_size: int) -> list[str]:
         first_rank = machine.ranks[0]
@@ -134,7 +134,7 @@ class Members:
             f"{first_rank}-{last_rank}" if last_rank > first_rank else str(first_rank),
             machine.gpus,
             f"{stop - start} ({(stop - start) / batch_size:.0%})",
-            _format_bandwidth(link.bytes_per_s) if link else "-",
+            _format_bandwidth(link) if link else "-",
             f"{1e3 * link.round_trip_s:,.0f} ms" if link else "-",
             "(this machine)" if machine == self._local else "",
         ]
@@ -142,6 +142,12 @@ class Members:
     def _describe_limit(self) -> str:
         """Name the slowest connection, or one of its two machines if that is slow with every peer."""
         a, b, slowest = min(self._connections, key=lambda entry: entry[2].bytes_per_s)
+        if slowest.is_lower_bound:
+            return (
+                f"All links carry {_format_bandwidth(slowest)}; "
+                "the probe was too short to tell which one limits the traffic"
+            )
+
         bandwidths = {id_: link.bytes_per_s for id_ in (a, b) if (link := self._link_of(id_))}
         slower, faster = sorted(bandwidths, key=bandwidths.__getitem__)
 
@@ -149,7 +155,7 @@ class Members:
             where = f"of {self._names[slower]}"
         else:
             where = f"between {self._names[a]} and {self._names[b]}"
-        return f"The link {where} is the slowest, and limits the traffic: {_format_bandwidth(slowest.bytes_per_s)}"
+        return f"The link {where} is the slowest, and limits the traffic: {_format_bandwidth(slowest)}"
 
     def _write_note(self, leaving: list[str]) -> None:
         if self._world.rank == self._local.ranks[0]:
@@ -188,6 +194,7 @@ def _align(rows: list[list[str]]) -> list[str]:
     return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
 
 
-def _format_bandwidth(bytes_per_s: float) -> str:
-    mbit_per_s = 8e-6 * bytes_per_s
-    return f"{mbit_per_s:,.{0 if mbit_per_s >= 10 else 1}f} Mbit/s"
+def _format_bandwidth(connection: Connection) -> str:
+    mbit_per_s = 8e-6 * connection.bytes_per_s
+    qualifier = "at least " if connection.is_lower_bound else ""
+    return f"{qualifier}{mbit_per_s:,.{0 if mbit_per_s >= 10 else 1}f} Mbit/s"
