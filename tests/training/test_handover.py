@@ -24,7 +24,7 @@ SETTINGS = (
 
 # Each worker stores the state with which it begins its first step, and the bytes that it has received for it.
 UNDER_JOIN = """
-import copy, decent.run.job, torch
+import decent.run.job, torch
 from pathlib import Path
 from tests.multirank.workers import bytes_received
 machine = Path(next(argument for argument in argv[::-1] if argument.startswith("log_dir="))[8:])
@@ -194,11 +194,13 @@ decent.gossip.autotune.AutoTuner.choose = choose
         for machine in "ac"
     )
     assert c_step == 7 < a_step
+    [a_state] = friends.saved("a", a_step, emergency=True)
+    [c_state] = friends.saved("c", c_step, emergency=True)
 
     c, a = friends.train("ca", *auto, "train.shares=auto", until=a_step + 1)
     assert a.step == c.step == a_step
-    assert_kept(a, *friends.saved("a", a_step, emergency=True))
-    assert_kept(c, *friends.saved("c", 7, emergency=True))
+    assert_kept(a, a_state)
+    assert_kept(c, c_state)
     assert a.settings == c.settings == ("torch.int1", 3)
 
 
@@ -245,3 +247,26 @@ def test_backends_that_need_equal_states_get_the_whole_newest_one(launcher, tmp_
 
     for rank in friends.train("ab", until=4):
         assert_kept(rank, *friends.saved("b", 3))
+
+
+def test_streaming_sends_the_global_parameters_to_a_newcomer_and_nothing_after_a_crash(launcher, tmp_path):
+    streaming = ("train.backend=diloco", "train.streaming=true", "train.comm_dtype=auto", "train.fragments=8")
+    friends = Friends(launcher, tmp_path, *streaming)
+    friends.train("abc", until=99, first=on_rank(2, at_call(11, "DiLoCo.exchange", CRASH)), code=None)
+
+    b, a = friends.train("ba", until=14)
+    assert a.step >= 10
+    assert max(a.bytes_per_parameter, b.bytes_per_parameter) < 1.3  # One fragment of z and v may differ.
+    assert all(state["exp_avg"].any() for rank in (a, b) for state in rank.state["optimizer"].values())
+
+    a, b, c = friends.train("abc", until=15)
+    [path] = tmp_path.glob("a/ours/checkpoint/step-*14/worker-*.pt")
+    [z], _ = torch.load(path)["in_flight"]["outer"]
+    sizes = [x.numel() for x in a.state["model"].values()]
+    z_by_name = {
+        name: values.view_as(x)
+        for (name, x), values in zip(a.state["model"].items(), z[: sum(sizes)].split(sizes), strict=True)
+    }
+    assert_received(c, z_by_name)
+    assert_kept(a, *friends.saved("a", 14))
+    assert max(a.bytes_per_parameter, b.bytes_per_parameter) < 0.3

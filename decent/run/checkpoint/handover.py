@@ -43,7 +43,17 @@ _COMMON_KEYS = ("frozen", "in_memory_order", "gossip_every", "kind")
 
 def keeps_own_states(cfg: Config) -> bool:
     """Return whether a change of members is a handover. Otherwise all ranks start from the mean of the states."""
-    return is_started_by_join() and cfg.train.backend_facts.gossips
+    facts = cfg.train.backend_facts
+    return is_started_by_join() and (facts.gossips or facts.streams)
+
+
+def tolerated_steps(cfg: Config) -> int | None:
+    """Return how many steps a machine may have missed and still keep its state, or None without handovers."""
+    if not keeps_own_states(cfg):
+        return None
+
+    # Survivors of a crash may be one step apart. After more, repairing streaming's outer state costs more than a model.
+    return 1 if cfg.train.backend_facts.streams else MAX_MISSED_STEPS
 
 
 def recent_lineage(saved: CheckpointIndex) -> dict[str, int]:
@@ -66,7 +76,14 @@ def count_missed_steps(own: CheckpointIndex, newest: CheckpointIndex) -> float:
     return max(own.step, newest.step) - max(common_steps, default=-math.inf)
 
 
-def read_handover(world: World, newest: CheckpointIndex, on_disk: Sequence[CheckpointIndex], island_size: int) -> Start:
+def read_handover(
+    world: World,
+    newest: CheckpointIndex,
+    on_disk: Sequence[CheckpointIndex],
+    *,
+    island_size: int,
+    max_missed_steps: int,
+) -> Start:
     """Return this rank's own state, as far as it is recent enough. A collective, which sends no model.
 
     Raises DamagedCheckpoint if no rank can read a state that is up to date.
@@ -75,7 +92,17 @@ def read_handover(world: World, newest: CheckpointIndex, on_disk: Sequence[Check
         on_disk: the checkpoints on this rank's disk, the preferred one last.
         island_size: of this run. No island may span several disks.
     """
-    state, n_missed = _read_recent_state(world, newest, on_disk, island_size)
+    state: WorkerState = {}
+    n_missed = math.inf
+
+    usable = [own for own in on_disk if own.find_states() and own.about["optimizer"] == newest.about["optimizer"]]
+    own = min(reversed(usable), key=lambda own: count_missed_steps(own, newest), default=None)
+    if own is not None and count_missed_steps(own, newest) <= max_missed_steps:
+        try:
+            state = _read_island_state(world, own, island_size)
+            n_missed = count_missed_steps(own, newest)
+        except DamagedCheckpoint as error:
+            logger.warning(f"{error}; this machine starts without its own state")
 
     # The ranks of an island must start alike, so a disk on which one of them has found no state counts as empty.
     missed_by_rank = world.all_gather((n_missed, world.ranks_on_disk))
@@ -186,31 +213,23 @@ def log_transfer(what: str, n_bytes: int) -> Callable[[int], None]:
     return report_progress
 
 
-def _read_recent_state(
-    world: World, newest: CheckpointIndex, on_disk: Sequence[CheckpointIndex], island_size: int
-) -> tuple[WorkerState, float]:
-    """Return this rank's state and the steps that it has missed, which are infinite if it has no recent state."""
-    usable = [own for own in on_disk if own.find_states() and own.about["optimizer"] == newest.about["optimizer"]]
-    own = min(reversed(usable), key=lambda own: count_missed_steps(own, newest), default=None)
-    if own is None or count_missed_steps(own, newest) > MAX_MISSED_STEPS:
-        return {}, math.inf
+def _read_island_state(world: World, own: CheckpointIndex, island_size: int) -> WorkerState:
+    """Return the state for this rank's island from this disk. Raises DamagedCheckpoint.
 
-    # Ranks change with the members, so the islands on this disk divide its states among them in order.
+    Ranks change with the members, so the islands on a disk divide its states among them in order. If there are fewer
+    islands than before, each takes the mean of several.
+    """
     islands = sorted({rank // island_size for rank in world.ranks_on_disk})
     states = sorted(own.find_states())
     position = islands.index(world.rank // island_size)
     first = position * len(states) // len(islands)
-    stop = max(first + 1, (position + 1) * len(states) // len(islands))
+    stop = (position + 1) * len(states) // len(islands)
 
-    try:
-        state = storage.read_state(own, states[first])
-        if stop > first + 1:
-            mean = storage.read_mean(own, states[first:stop])
-            state.update(model=mean["model"], parts=mean["parts"])
-    except DamagedCheckpoint as error:
-        logger.warning(f"{error}; this machine starts without its own state")
-        return {}, math.inf
-    return state, count_missed_steps(own, newest)
+    state = storage.read_state(own, states[first])
+    if stop > first + 1:
+        mean = storage.read_mean(own, states[first:stop])
+        state.update(model=mean["model"], parts=mean["parts"])
+    return state
 
 
 def _saved_tensors(module: nn.Module) -> list[Tensor]:
