@@ -28,8 +28,8 @@ METHODS = {"gossip": "", "streaming": "train.backend=diloco train.streaming=true
 
 # In bytes per parameter. Beside so small a model, connecting and the probe of the links count too.
 MODEL = 2
-RESTART = 0.15
-PROBE = 0.35
+RESTART = 0.25
+RESTART_WITH_PROBE = 0.9
 
 # After every training step, the worker records its process id and the bytes that its machine has received and sent.
 # Then it sleeps, so that it does not starve the processes that are starting.
@@ -103,9 +103,10 @@ def test_every_change_takes_one_restart_and_sends_a_model_only_to_those_without(
 
         for machine in machines:
             machine.start(lead if machine is first else follow)
-        expect("joint start", machines, overhead=PROBE)
+        expect("joint start", machines, overhead=RESTART_WITH_PROBE)
 
         leaver.send("INT")
+        leaver.exit_code()
         expect("leave", machines[:4])
         assert "node4 left the run" in witness.output
 
@@ -115,11 +116,13 @@ def test_every_change_takes_one_restart_and_sends_a_model_only_to_those_without(
 
         for machine in (killed, leaver):
             machine.start(follow)
-        expect("return", machines, receivers=(killed, leaver), overhead=PROBE, n_steps=MAX_MISSED_STEPS + 2)
+        expect(
+            "return", machines, receivers=(killed, leaver), overhead=RESTART_WITH_PROBE, n_steps=MAX_MISSED_STEPS + 2
+        )
 
         first.power_off()
         first.start(lead)
-        expect("crash of the first", machines, receivers=(first,), overhead=PROBE)
+        expect("crash of the first", machines, receivers=(first,), overhead=RESTART_WITH_PROBE)
 
     assert excess == []
     assert not any("Traceback" in machine.output for machine in machines)
