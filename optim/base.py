@@ -21,7 +21,7 @@ def largest_ratio(beta1: float, beta2: float) -> float:
 
 
 class PlainOptimizer(Optimizer):
-    """An optimizer that exposes its momentum. A subclass implements `_step_`; docs/contributing.md has an example.
+    """An optimizer that exposes its momentum. A subclass implements `_step_`; CONTRIBUTING.md has an example.
 
     Under float16 loss scaling, it skips a step with non-finite gradients on the device, as torch's fused AdamW does.
     The host therefore never waits for the GPU to find out whether to skip.

@@ -80,16 +80,16 @@ class _Run(NamedTuple):
 
 def _weekend() -> Iterator[_Run]:
     events = (
-        _Stage("abcde", until=120),  # e leaves.
-        _Stage("abcd", until=200, killed="d"),
-        _Stage("abc", until=280),  # e returns.
-        _Stage("abce", until=380, killed="a"),
-        _Stage("abce", until=480),  # a is back with an old checkpoint. Then d returns.
+        _Stage("abcde", until=80),  # e leaves.
+        _Stage("abcd", until=140, killed="d"),
+        _Stage("abc", until=190),  # e returns.
+        _Stage("abce", until=260, killed="a"),
+        _Stage("abce", until=320),  # a is back with an old checkpoint. Then d returns.
         _Stage("abcde"),
     )
     for method, overrides in _METHODS.items():
         for seed in _SEEDS:
-            arguments = f"{_SMALL} {overrides} train.n_steps=600"
+            arguments = f"{_SMALL} {overrides} train.n_steps=400"
             yield _Run(method, "no events", seed, arguments, (_Stage("abcde"),))
             yield _Run(method, "events", seed, arguments, events)
 
@@ -106,11 +106,11 @@ def _warmup() -> Iterator[_Run]:
 
 
 def _with_return(variant: str, n_missed: int, last_stage: _Stage) -> Iterator[_Run]:
-    """Yield runs of 300 steps in which one of three machines leaves after step 200."""
+    """Yield runs of 220 steps in which one of three machines leaves after step 140."""
     method = "int1, 3 fragments"
-    stages = (_Stage("abc", until=200), _Stage("ab", until=200 + n_missed), last_stage)
+    stages = (_Stage("abc", until=140), _Stage("ab", until=140 + n_missed), last_stage)
     for seed in _SEEDS[:2]:
-        yield _Run(method, variant, seed, f"{_SMALL} {_METHODS[method]} train.n_steps=300", stages)
+        yield _Run(method, variant, seed, f"{_SMALL} {_METHODS[method]} train.n_steps=220", stages)
 
 
 def _finetuning() -> Iterator[_Run]:
@@ -157,11 +157,12 @@ def _measure(run: _Run, directory: Path, first_stages: dict[object, Path]) -> di
 
     first_stage, *later_stages = run.stages
     key = (*arguments, first_stage)
+    disks = directory / "disks"  # Under another path, a copy would count as another run.
     if key not in first_stages:
-        first_stages[key] = directory / str(len(first_stages))
-        _train(first_stage, arguments, first_stages[key])
+        _train(first_stage, arguments, disks)
+        first_stages[key] = disks.rename(directory / str(len(first_stages)))
 
-    disks = shutil.copytree(first_stages[key], directory / "disks")
+    shutil.copytree(first_stages[key], disks)
     for stage in later_stages:
         _train(stage, arguments, disks)
 

@@ -208,7 +208,7 @@ def test_damaged_state_is_replaced_and_a_lost_donor_costs_nothing(friends):
     [path] = friends.directory.glob("b/ours/checkpoint/step-*04/worker-*.pt")
     path.write_bytes(b"damaged")
 
-    lose_donor = on_rank(0, "decent.run.checkpoint.handover.send_along_ = lambda *_: os._exit(137)")
+    lose_donor = on_rank(0, "decent.run.checkpoint.transfer.send_along_ = lambda *_: os._exit(137)")
     friends.train("ab", until=5, first="decent.Liveness.TIMEOUT_S = 1\n" + lose_donor, code=None)
     assert friends.run.codes == [137, 1]
     assert not list(friends.directory.glob("b/ours/checkpoint/*-left"))

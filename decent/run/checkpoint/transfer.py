@@ -1,0 +1,127 @@
+"""Sending the model to the ranks that lack it, in two bytes per parameter, and logging a long transfer's progress."""
+
+import math
+import socket
+import time
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+from loguru import logger
+from torch import Tensor, nn
+from tqdm import tqdm
+
+from decent.backend import InFlight
+from decent.ranks.collectives import PIECE_BYTES, checksum, plan_transfers, send_along_
+from decent.ranks.world import World
+from decent.replica.flat import ALIGNMENT
+from decent.run.checkpoint.format import Handover
+from decent.run.progress import announce
+
+_PROGRESS_INTERVAL_S = 10
+
+
+def send_model_(world: World, module: nn.Module, handover: Handover, in_flight: InFlight | None = None) -> None:
+    """Overwrite the receivers' models with the donors'. A collective, in which each disk gets one copy from one donor.
+
+    Trainable parameters are sent in bfloat16. Everything else is sent as it is, because training would not repair it.
+
+    Args:
+        in_flight: if it holds DiLoCo's global parameters, a donor sends those in place of its own.
+    """
+    if not handover.receivers:
+        return
+
+    disks, hosts = zip(*world.all_gather((min(world.ranks_on_disk), socket.gethostname())), strict=True)
+    hops = plan_transfers(disks, holders=handover.donors, relays=())
+    hops = [hop for hop in hops if hop.destination in handover.receivers]
+
+    tensors = _saved_tensors(module)
+    sizes = [tensor.numel() * _sent_dtype(tensor).itemsize for tensor in tensors]
+    message = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu")
+    slots = message.split(sizes)
+
+    if world.rank in handover.donors and any(world.rank == hop.source for hop in hops):
+        global_values = _find_global_parameters(tensors, in_flight or {})
+        for tensor, slot in zip(tensors, slots, strict=True):
+            values = global_values.get(tensor, tensor).detach().to("cpu", _sent_dtype(tensor))
+            slot.copy_(values.reshape(-1).view(torch.uint8))
+
+    routes = [
+        f"from {hosts[source]} (rank {source}) to {hosts[destination]} (rank {destination})"
+        for source, destination in hops
+        if source in handover.donors
+    ]
+    report_progress = log_transfer(f"the model {' and '.join(routes)}", len(message))
+    for start in range(0, len(message), PIECE_BYTES):
+        send_along_(hops, message[start : start + PIECE_BYTES], world)
+        report_progress(start + PIECE_BYTES)
+
+    if world.rank in handover.receivers:
+        for tensor, slot in zip(tensors, slots, strict=True):
+            tensor.detach().copy_(slot.clone().view(_sent_dtype(tensor)).view(tensor.shape))
+
+
+def share_initial_weights_(world: World, module: nn.Module) -> None:
+    """Give all ranks the same weights at step 0, with half the bytes of a backend's broadcast. A collective.
+
+    A rank's weights differ from rank 0's if it lacks the model of init_from, or has another CPU or build of torch.
+    """
+    tensors = _saved_tensors(module)
+    checksums = world.all_gather(checksum(tensors))
+    donors = tuple(rank for rank in range(world.world_size) if checksums[rank] == checksums[0])
+    receivers = tuple(rank for rank in range(world.world_size) if rank not in donors)
+    if not receivers:
+        return
+
+    for tensor in tensors:
+        tensor.detach().copy_(tensor.detach().to(_sent_dtype(tensor)))
+    send_model_(world, module, Handover(donors, receivers))
+
+
+def log_transfer(what: str, n_bytes: int) -> Callable[[int], None]:
+    """Log that a transfer begins. Return a function that takes the bytes sent so far, and logs them now and then."""
+    announce(None)
+    size = tqdm.format_sizeof(n_bytes, "B")
+    logger.info(f"Sending {what}: {size}")
+    start_s = logged_s = time.monotonic()
+
+    def report_progress(n_sent: int) -> None:
+        nonlocal logged_s
+        now_s = time.monotonic()
+        if n_sent >= n_bytes:
+            logger.info(f"Sent {size} in {now_s - start_s:,.0f} s")
+        elif now_s > logged_s + _PROGRESS_INTERVAL_S:
+            logged_s = now_s
+            remaining_s = (now_s - start_s) * (n_bytes - n_sent) / n_sent
+            logger.info(f"Sent {n_sent / n_bytes:.0%} of {size}; about {remaining_s:,.0f} s remain")
+
+    return report_progress
+
+
+def _saved_tensors(module: nn.Module) -> list[Tensor]:
+    """Return the parameters and the persistent buffers. A tied parameter appears once."""
+    values = module.state_dict(keep_vars=True).values()
+    return list(dict.fromkeys(value for value in values if isinstance(value, Tensor)))
+
+
+def _sent_dtype(tensor: Tensor) -> torch.dtype:
+    is_rounded = tensor.requires_grad and tensor.dtype in (torch.float32, torch.float64)
+    return torch.bfloat16 if is_rounded else tensor.dtype
+
+
+def _find_global_parameters(tensors: Sequence[Tensor], in_flight: InFlight) -> Mapping[Tensor, Tensor]:
+    """Return DiLoCo's global value of each trainable parameter. They are saved in the layout of the flat buffers."""
+    if "outer" not in in_flight:
+        return {}
+
+    parameters = [tensor for tensor in tensors if tensor.requires_grad]
+    dtypes = sorted({p.dtype for p in parameters}, key=str)
+    buffers, _ = in_flight["outer"]
+
+    global_values = {}
+    for dtype, buffer in zip(dtypes, buffers, strict=True):
+        offset = 0
+        for p in (p for p in parameters if p.dtype == dtype):
+            global_values[p] = buffer[offset:].as_strided(p.shape, p.stride())
+            offset += math.ceil(p.numel() / ALIGNMENT) * ALIGNMENT
+    return global_values

@@ -1,0 +1,62 @@
+"""After a change of members: sending a model, and gossip between replicas that have no common past."""
+
+from dataclasses import replace
+from unittest.mock import patch
+
+import torch
+from torch import nn
+
+from decent import DecentDP, World
+from decent.run.checkpoint import transfer
+from decent.run.checkpoint.format import Handover
+from tests.multirank.workers import in_workers
+
+
+def make_module(seed):
+    """Return a module with a tied, a frozen and a channels_last parameter, and with buffers of several dtypes."""
+    torch.manual_seed(seed)
+    module = nn.Sequential(nn.Linear(9, 9), nn.Linear(9, 9), nn.BatchNorm1d(9), nn.Conv2d(3, 5, 2))
+    module[1].weight = module[0].weight
+    module[1].bias.requires_grad_(False)
+    module[2](torch.randn(4, 9))
+    module.register_buffer("mask", torch.randn(7) > 0)
+    return module.to(memory_format=torch.channels_last)
+
+
+@in_workers(3)
+def test_only_trainable_parameters_are_rounded_and_only_receivers_change():
+    world = World.from_env()
+    world = replace(world, sharers=(world.rank,))
+    module = make_module(seed=world.rank)
+    with patch.object(transfer, "PIECE_BYTES", 100):
+        transfer.send_model_(world, module, Handover(donors=(1,), receivers=(0,)))
+
+    expected = make_module(seed=max(1, world.rank))
+    if world.rank == 0:
+        for p in expected.parameters():
+            p.data = p.data.bfloat16().float() if p.requires_grad else p.data
+    torch.testing.assert_close(module.state_dict(), expected.state_dict(), rtol=0, atol=0)
+
+
+@in_workers(3)
+def test_replicas_far_apart_reach_their_weighted_mean_with_every_codec():
+    """An int8 code that wrapped around would leave two replicas apart for good."""
+    world = World.from_env()
+    shares = (3, 2, 1)
+    replicas = torch.randn(3, 64, 64, generator=torch.Generator().manual_seed(0))
+    mean = torch.einsum("i,ijk->jk", torch.tensor(shares) / 6, replicas)
+
+    for comm_dtype in ("int8", "int1", "auto"):
+        model = DecentDP(nn.Linear(64, 64, bias=False), "ring", comm_dtype=comm_dtype)
+        model.module.load_state_dict({"weight": replicas[world.rank]})
+        model.resume_exchange({"step": 7, "gossip_every": None, "members_changed": True, "has_newcomers": True})
+        model.weigh(shares)
+
+        for _ in range(100):
+            model.mix()
+            model.exchange()
+        model.wait()
+
+        with model.averaged():
+            torch.testing.assert_close(model.module.weight, mean, rtol=0, atol=1e-4)
+        assert (model.module.weight - mean).square().mean().sqrt() < 0.03, comm_dtype
