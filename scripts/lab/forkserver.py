@@ -19,7 +19,7 @@ from importlib import import_module
 from pathlib import Path
 from select import select
 from subprocess import PIPE, Popen
-from typing import NamedTuple
+from typing import NamedTuple, TextIO
 
 from scripts.lab.network import Lab, node_environment
 from scripts.lab.workers import STORE_TIMEOUT, Layout, run_module, wait_for_workers, workers_of
@@ -76,12 +76,14 @@ class ForkServers:
 
 
 @contextmanager
-def start_fork_servers(lab: Lab, workers_per_node: int) -> Generator[ForkServers]:
-    """Keep a server running on every node of a lab. The workers' output goes to stderr."""
+def start_fork_servers(lab: Lab, workers_per_node: int, output: TextIO | None = None) -> Generator[ForkServers]:
+    """Keep a server running on every node of a lab. The workers' output goes to `output`, or else to stderr."""
     servers = []
     for node in lab.nodes:
         command = lab.command(sys.executable, "-m", "scripts.lab.forkserver", node=node, cwd=ROOT)
-        server = Popen(command, env=node_environment(), stdin=PIPE, stdout=PIPE, text=True, start_new_session=True)
+        server = Popen(
+            command, env=node_environment(), stdin=PIPE, stdout=PIPE, stderr=output, text=True, start_new_session=True
+        )
         servers.append(server)
 
     try:

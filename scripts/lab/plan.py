@@ -1,7 +1,7 @@
 """The plan of a convergence study: its variants, hyperparameter grid and seeds.
 
 A plan is a TOML file with the keys of `Plan`, `Study` and `Arm` (a variant). Nothing here trains: the next runs are a
-pure function of the results so far.
+pure function of the results so far. race_plan.py has the keys of a plan's `paced_races`.
 
 Each variant is tuned on a grid of learning rates and embedding learning-rate factors. The search starts in the middle
 and moves to the best of the four neighbors until none is better, so the optimum is bracketed unless it lies on the edge
@@ -13,11 +13,15 @@ import math
 import re
 from pathlib import Path
 from statistics import mean, stdev
-from typing import Annotated, NamedTuple, NotRequired, Self, TypedDict
+from typing import Annotated
 
 from pydantic import Field
 
-from config import Config, Count, Positive, Section, Seed, load_config
+from config import Count, Positive, Section, Seed
+from scripts.lab.race_plan import PacedRace
+from scripts.lab.trials import Race as Race
+from scripts.lab.trials import Result as Result
+from scripts.lab.trials import Results, Row, Trial, configure, in_words, sort_keys
 
 # A variant is on par with its reference if the confidence interval of the loss difference ends below this, in nats.
 AS_WELL = 0.02
@@ -25,42 +29,6 @@ AS_WELL = 0.02
 T_95 = (12.706, 4.303, 3.182, 2.776, 2.571, 2.447, 2.365, 2.306, 2.262)
 
 Settings = tuple[int, int]  # A grid point: the indices of a learning rate and of an embedding factor.
-Row = dict[str, str]  # A table row, by column heading.
-
-
-class Trial(NamedTuple):
-    """One training run: `torchrun --nproc_per_node=WORKERS -m PROGRAM CONFIG SET`."""
-
-    workers: int
-    set: str  # configuration overrides, sorted
-    per_node: int = 1  # workers per node
-    program: str = "train"
-    race: str = ""  # for a wall-clock comparison: see Race
-
-
-class Race(NamedTuple):
-    """The conditions of a wall-clock comparison. A plan writes them as "10mbit 5", or with latency "10mbit 5 60ms"."""
-
-    bandwidth: str
-    minutes: float
-    latency_ms: float | None
-
-    @classmethod
-    def parse(cls, text: str) -> Self:
-        bandwidth, minutes, *latency = text.split()
-        return cls(bandwidth, float(minutes), float(latency[0].removesuffix("ms")) if latency else None)
-
-
-class Result(TypedDict):
-    """The outcome of a trial. A line of a results file holds these keys and the fields of the Trial."""
-
-    val_loss: float  # in nats per token; inf if the run diverged
-    n_steps: NotRequired[int]
-    consensus_distance: NotRequired[float]
-    curve: NotRequired[list[tuple[float, float]]]  # (minutes, validation loss) in a wall-clock comparison
-
-
-Results = dict[Trial, Result]
 
 
 class Arm(Section):
@@ -207,7 +175,8 @@ class Plan(Section):
     """The contents of a plan file."""
 
     config: str  # path of the base configuration of all runs, relative to the plan
-    studies: dict[str, Study]
+    studies: dict[str, Study] = Field(default_factory=dict)
+    paced_races: dict[str, PacedRace] = Field(default_factory=dict)
 
 
 def _format_grid_value(grid: list[float], index: int) -> str:
@@ -219,28 +188,6 @@ def _confidence_half_width(samples: list[float]) -> float:
     """Return the half-width of the 95% t interval of the mean. Above 10 samples, it is slightly too wide."""
     t = T_95[min(len(samples), 10) - 2]
     return t * stdev(samples) / math.sqrt(len(samples))
-
-
-def sort_keys(keys: str, outer: dict[str, float] | None = None) -> str:
-    """Return overrides in a canonical form: sorted, with the last value of each key. `outer` is Arm.outer."""
-    values = dict(override.split("=", 1) for override in keys.split())
-
-    if outer:
-        values["train.backend"] = "diloco"
-        if outer.get("bits") == 8:
-            values["train.comm_dtype"] = "int8"
-        for name in ("every", "lr", "momentum"):
-            values[f"train.outer_{name}"] = f"{outer[name]:g}"
-
-    return " ".join(f"{key}={value}" for key, value in sorted(values.items()))
-
-
-def in_words(race: str) -> str:
-    """Return a label such as "30 Mbit/s, 5 min" for "30mbit 5"."""
-    bandwidth, minutes, latency_ms = Race.parse(race)
-    rate = re.sub("([kmg])bit", lambda match: f" {match[1].upper()}bit/s", bandwidth.lower())
-    round_trip = "" if latency_ms is None else f", {latency_ms:g} ms round trip"
-    return f"{rate}{round_trip}, {minutes:g} min"
 
 
 def read_plan(path: Path) -> tuple[Plan, Path]:
@@ -255,6 +202,17 @@ def read_plan(path: Path) -> tuple[Plan, Path]:
                 _check_names(study, arm)
             except ValueError as error:
                 raise ValueError(f'{path}: studies.{study_name}, variant "{arm.name}": {error}') from None
+
+    for race_name, race in plan.paced_races.items():
+        for entrant in race.arms:
+            try:
+                for trial in race.probes(entrant):
+                    configure(config, trial)
+            except ValueError as error:
+                raise ValueError(f'{path}: paced_races.{race_name}, variant "{entrant.name}": {error}') from None
+
+    if not plan.studies and not plan.paced_races:
+        raise ValueError(f"{path} has no studies: add a table such as [studies.first]")
     return plan, config
 
 
@@ -266,10 +224,3 @@ def _check_names(study: Study, arm: Arm) -> None:
     for key, name in (("against", arm.against), ("tuned_as", arm.tuned_as)):
         if name is not None and name not in names:
             raise ValueError(f'{key} = "{name}" is not a variant of this study: use one of {names}')
-
-
-def configure(config: Path, trial: Trial) -> Config:
-    """Return the configuration of a trial. Raise ValueError if it is invalid for the trial's number of workers."""
-    cfg = load_config(config, trial.set.split())
-    cfg.train.n_micro_batches(trial.workers)  # This raises if the global batch size is not divisible.
-    return cfg

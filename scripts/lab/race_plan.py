@@ -1,0 +1,176 @@
+"""The plan of a paced race: variants that train for the same time, on nodes of the same speed.
+
+Nothing here trains. Each variant goes through three stages, whose runs are a pure function of the results so far:
+
+1. A probe on the emulated network measures its step time, and so the number of steps that fit into the race.
+2. It is tuned on that many steps, without a network and a clock: first its `choices`, then the learning rate, then the
+   warmup. Each search moves to the better neighbor in its list until none is better. It starts at the middle
+   learning rate, and at the first choice and warmup.
+3. It is trained with fresh seeds on the emulated network. Only these runs are reported.
+
+scripts/lab/paced.py is the program of all these runs.
+"""
+
+import math
+from statistics import mean, stdev
+from typing import Annotated, NamedTuple
+
+from pydantic import Field
+
+from config import Count, Positive, Section, Seed
+from scripts.lab.trials import Race, Results, Row, Trial, sort_keys
+
+PACED_PROGRAM = "scripts.lab.paced"
+PACED_RESULT = "paced.json"  # The Result of a run, in its directory.
+# The links have their latency only while this file is in the run directory. That is during training: the hundreds of
+# round trips of a run's start would take half as long as a short race.
+LATENCY_SWITCH = "training"
+STARTUP_STEPS = 2  # These include connecting and resolving "auto", so they count at the mean time of the other steps.
+
+_CURVE_POINTS = 6
+
+
+class _Point(NamedTuple):
+    """Indices into a variant's choices, the learning rates and the warmups."""
+
+    choice: int
+    lr: int
+    warmup: int
+
+
+class Entrant(Section):
+    """A variant of a paced race."""
+
+    name: str
+    set: str = ""  # configuration overrides, as on train.py's command line
+    choices: list[str] = Field(default=[""], min_length=1)  # alternative overrides, of which tuning picks one
+    workers: Count | None = None  # default: the race's
+    unlimited: bool = False  # whether its links have neither a rate limit nor latency
+    probe_steps: Count = 30  # timed steps of its probe: whole periods of its communication
+    lr: Positive | None = None  # replaces the race's list
+    warmup: Positive | None = None  # replaces the race's list
+
+
+class PacedRace(Section):
+    """A set of variants that train for the same time on nodes with one worker each."""
+
+    title: str
+    workers: Count
+    race: str  # bandwidth, minutes and latency; see Race
+    sequence_ms: Positive  # every node's time for the forward and backward pass of one sequence
+    update_ms: Positive  # every node's time for an optimizer step
+    timed: bool = True  # If false, the reported runs have no network either: only their length comes from the probes.
+    set: str = ""  # configuration overrides for all variants
+    picture: str | None = None  # path of the plot, relative to the plan
+    lr: Annotated[list[Positive], Field(min_length=1)]
+    warmup: Annotated[list[Annotated[float, Field(gt=0, lt=1)]], Field(min_length=1)]  # fractions of the steps
+    tuning_seed: Seed
+    seeds: Annotated[list[Seed], Field(min_length=1)]
+    arms: Annotated[list[Entrant], Field(min_length=1)]
+
+    def probes(self, arm: Entrant) -> list[Trial]:
+        """Return the runs that measure a variant's step time, one for each of its choices."""
+        n_steps = STARTUP_STEPS + arm.probe_steps
+        keys = f"train.n_steps={n_steps} train.lr_schedule.warmup_steps={n_steps - 1} train.seed={self.tuning_seed}"
+        return [self._trial(arm, f"{choice} {keys}", timed=True) for choice in arm.choices]
+
+    def next_trials(self, arm: Entrant, results: Results) -> list[Trial]:
+        """Return the runs of the first stage that a variant has not finished, or none at the end."""
+        missing_probes = [trial for trial in self.probes(arm) if trial not in results]
+        if missing_probes:
+            return missing_probes
+
+        _, tuning_trials = self._tune(arm, results)
+        return tuning_trials or [trial for trial in self.final_trials(arm, results) if trial not in results]
+
+    def final_trials(self, arm: Entrant, results: Results) -> list[Trial]:
+        """Return the runs that are reported for a tuned variant."""
+        best, _ = self._tune(arm, results)
+        return [self._full_run(arm, best, results, seed=seed, timed=self.timed) for seed in self.seeds]
+
+    def table(self, results: Results) -> list[Row]:
+        """Return one row per variant, or no rows if the race is unfinished."""
+        if any(self.next_trials(arm, results) for arm in self.arms):
+            return []
+        return [self._row(arm, results) for arm in self.arms]
+
+    def _row(self, arm: Entrant, results: Results) -> Row:
+        best, _ = self._tune(arm, results)
+        probe = results[self.probes(arm)[best.choice]]
+        runs = [results[trial] for trial in self.final_trials(arm, results)]
+        timed_runs = runs if self.timed else [probe]
+
+        losses = [run["val_loss"] for run in runs]
+        spread = f" ({stdev(losses):.3f})" if len(losses) > 1 else ""
+        n_steps = runs[0].get("n_steps", 0)
+        step_s = mean(run.get("step_s", math.nan) for run in timed_runs)
+        settings = f"{arm.choices[best.choice]} {timed_runs[0].get('chosen', '')}"
+        return {
+            "variant": arm.name,
+            "loss (sd)" if spread else "loss": f"{mean(losses):.3f}{spread}",
+            "steps": str(n_steps),
+            "seconds": f"{n_steps * step_s:.1f}",
+            "pace missed": f"{mean(run.get('missed', math.nan) for run in timed_runs):.1%}",
+            "lr": f"{self._lrs(arm)[best.lr]:g}",
+            "warmup": f"{self._warmups(arm)[best.warmup]:.0%}",
+            "tuned or chosen": ", ".join(settings.replace("train.", "").replace("=", "\0").split()).replace(
+                "\0", " = "
+            ),
+        }
+
+    def _tune(self, arm: Entrant, results: Results) -> tuple[_Point, list[Trial]]:
+        """Return the best point so far, and the runs that are needed to continue the search."""
+        sizes = {"choice": len(arm.choices), "lr": len(self._lrs(arm)), "warmup": len(self._warmups(arm))}
+        best = _Point(choice=0, lr=sizes["lr"] // 2, warmup=0)
+
+        for axis, size in sizes.items():
+            while size > 1:
+                index = getattr(best, axis)
+                points = [best._replace(**{axis: i}) for i in (index, index - 1, index + 1) if 0 <= i < size]
+                trials = [self._full_run(arm, point, results, seed=self.tuning_seed, timed=False) for point in points]
+                missing = [trial for trial in trials if trial not in results]
+                if missing:
+                    return best, missing
+
+                # index() finds the first of equal values, so the search stops on a tie.
+                losses = [results[trial]["val_loss"] for trial in trials]
+                winner = points[losses.index(min(losses))]
+                if winner == best:
+                    break
+                best = winner
+        return best, []
+
+    def _full_run(self, arm: Entrant, point: _Point, results: Results, *, seed: int, timed: bool) -> Trial:
+        """Return a run with as many steps as fit into the race."""
+        probe = results[self.probes(arm)[point.choice]]
+        n_steps = max(STARTUP_STEPS + 1, round(60 * Race.parse(self.race).minutes / probe.get("step_s", math.nan)))
+        warmup_steps = min(n_steps - 1, math.ceil(n_steps * self._warmups(arm)[point.warmup]))
+
+        overrides = [
+            arm.choices[point.choice],
+            f"train.n_steps={n_steps}",
+            f"train.lr_schedule.lr={self._lrs(arm)[point.lr]:g}",
+            f"train.lr_schedule.warmup_steps={warmup_steps}",
+            f"train.seed={seed}",
+        ]
+        if timed:
+            overrides.append(f"log.eval_interval={math.ceil(n_steps / _CURVE_POINTS)}")
+        else:
+            overrides.append(probe.get("chosen", ""))  # Without the network, "auto" would choose differently.
+        return self._trial(arm, " ".join(overrides), timed=timed)
+
+    def _trial(self, arm: Entrant, keys: str, *, timed: bool) -> Trial:
+        # By default, only the end of a run is evaluated and saved.
+        overrides = sort_keys(f"log.eval_interval=1000000 log.checkpoint_interval=1000000 {self.set} {arm.set} {keys}")
+        workers = arm.workers or self.workers
+        if not timed:
+            return Trial(workers, overrides, program=f"{PACED_PROGRAM} 0 0")
+
+        race = f"unlimited {Race.parse(self.race).minutes:g}" if arm.unlimited else self.race
+        return Trial(workers, overrides, program=f"{PACED_PROGRAM} {self.sequence_ms:g} {self.update_ms:g}", race=race)
+
+    def _lrs(self, arm: Entrant) -> list[float]:
+        return [arm.lr] if arm.lr else self.lr
+
+    def _warmups(self, arm: Entrant) -> list[float]:
+        return [arm.warmup] if arm.warmup else self.warmup
