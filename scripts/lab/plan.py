@@ -117,9 +117,17 @@ class Study(Section):
             return tuning_trials
         return [trial for trial in self.final_trials(arm, results) if trial not in results]
 
+    def missing_trials(self, results: Results) -> list[Trial]:
+        """Return the runs that the variants need next."""
+        return [trial for arm in self.arms for trial in self.next_trials(arm, results)]
+
+    def reported_trials(self, results: Results) -> dict[str, list[Trial]]:
+        """Return the final runs by the name of their variant."""
+        return {arm.name: self.final_trials(arm, results) for arm in self.arms}
+
     def table(self, results: Results) -> list[Row]:
         """Return one row per variant, or no rows if the study is unfinished."""
-        if any(self.next_trials(arm, results) for arm in self.arms):
+        if self.missing_trials(results):
             return []
 
         losses = {}

@@ -68,6 +68,11 @@ class PacedRace(Section):
     seeds: Annotated[list[Seed], Field(min_length=1)]
     arms: Annotated[list[Entrant], Field(min_length=1)]
 
+    @property
+    def races(self) -> tuple[str, ...]:
+        """The conditions, in the form of Study.races."""
+        return (self.race,)
+
     def probes(self, arm: Entrant) -> list[Trial]:
         """Return the runs that measure a variant's step time, one for each of its choices."""
         n_steps = STARTUP_STEPS + arm.probe_steps
@@ -88,9 +93,17 @@ class PacedRace(Section):
         best, _ = self._tune(arm, results)
         return [self._full_run(arm, best, results, seed=seed, timed=self.timed) for seed in self.seeds]
 
+    def missing_trials(self, results: Results) -> list[Trial]:
+        """Return the runs that the variants need next."""
+        return [trial for arm in self.arms for trial in self.next_trials(arm, results)]
+
+    def reported_trials(self, results: Results) -> dict[str, list[Trial]]:
+        """Return the final runs by the name of their variant."""
+        return {arm.name: self.final_trials(arm, results) for arm in self.arms}
+
     def table(self, results: Results) -> list[Row]:
         """Return one row per variant, or no rows if the race is unfinished."""
-        if any(self.next_trials(arm, results) for arm in self.arms):
+        if self.missing_trials(results):
             return []
         return [self._row(arm, results) for arm in self.arms]
 
@@ -104,7 +117,7 @@ class PacedRace(Section):
         spread = f" ({stdev(losses):.3f})" if len(losses) > 1 else ""
         n_steps = runs[0].get("n_steps", 0)
         step_s = mean(run.get("step_s", math.nan) for run in timed_runs)
-        settings = f"{arm.choices[best.choice]} {timed_runs[0].get('chosen', '')}"
+        chosen = [run.get("chosen", "") for run in timed_runs]
         return {
             "variant": arm.name,
             "loss (sd)" if spread else "loss": f"{mean(losses):.3f}{spread}",
@@ -113,9 +126,7 @@ class PacedRace(Section):
             "pace missed": f"{mean(run.get('missed', math.nan) for run in timed_runs):.1%}",
             "lr": f"{self._lrs(arm)[best.lr]:g}",
             "warmup": f"{self._warmups(arm)[best.warmup]:.0%}",
-            "tuned or chosen": ", ".join(settings.replace("train.", "").replace("=", "\0").split()).replace(
-                "\0", " = "
-            ),
+            "tuned or chosen": _describe([arm.choices[best.choice], *chosen]),
         }
 
     def _tune(self, arm: Entrant, results: Results) -> tuple[_Point, list[Trial]]:
@@ -174,3 +185,12 @@ class PacedRace(Section):
 
     def _warmups(self, arm: Entrant) -> list[float]:
         return [arm.warmup] if arm.warmup else self.warmup
+
+
+def _describe(overrides: list[str]) -> str:
+    """Return "fragments = 1 or 2" for ["train.fragments=1", "train.fragments=2"]."""
+    values: dict[str, list[str]] = {}
+    for override in sorted(set(" ".join(overrides).split())):
+        key, value = override.removeprefix("train.").split("=", 1)
+        values.setdefault(key, []).append(value)
+    return ", ".join(f"{key} = {' or '.join(alternatives)}" for key, alternatives in values.items())
