@@ -102,7 +102,7 @@ def _parse_arguments(arguments: list[str]) -> argparse.Namespace:
         if argument.replace("_", "-").startswith(NETWORK_OPTIONS):
             raise ValueError(
                 f"{argument} does not apply, because all workers run on this machine: "
-                "leave it out, or use torchrun for several machines (docs/start.md)"
+                "leave it out, or use torchrun for several machines (docs/machines.md)"
             )
 
     from torch.distributed.run import get_args_parser

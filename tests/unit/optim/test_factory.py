@@ -1,4 +1,4 @@
-"""Invariants of every optimizer in OPTIMIZERS of config.py, and of the example in docs/contributing.md."""
+"""Invariants of every optimizer in OPTIMIZERS of config.py, and of the example in CONTRIBUTING.md."""
 
 import math
 import re
@@ -21,8 +21,8 @@ OURS = [name for name in OPTIMIZERS if issubclass(find_optimizer(OptimConfig(nam
 
 @pytest.fixture(autouse=True)
 def example(monkeypatch):
-    """Register the example optimizer of docs/contributing.md, as a reader would."""
-    page, module = (ROOT / "docs/contributing.md").read_text(), ModuleType("optim.signum")
+    """Register the example optimizer of CONTRIBUTING.md, as a reader would."""
+    page, module = (ROOT / "CONTRIBUTING.md").read_text(), ModuleType("optim.signum")
     module.__package__ = "optim"
     exec(re.search("```python\n(.*?)```", page, re.DOTALL)[1], vars(module))
     monkeypatch.setitem(sys.modules, "optim.signum", module)

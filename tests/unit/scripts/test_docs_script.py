@@ -15,11 +15,16 @@ SOURCES = (
     "scripts/*.sh",
     *(f"{name}/**/*.py" for name in ("data", "decent", "optim", "scripts")),
 )
+EARLIER_PAGES = [
+    *"configuration contributing data experiments internet laptops method models own-loop results runs".split(),
+    *"runtime-model security slurm speed start transport troubleshooting".split(),
+    *(f"results/{name}" for name in "bits muon race runtime-model shares sixteen speed study thin vocabulary".split()),
+]
 
 
 def named_pages():
     text = "".join(path.read_text(encoding="utf-8") for glob in SOURCES for path in ROOT.glob(glob))
-    return sorted(set(re.findall(r"\b(?:docs|scripts)/[\w/-]+\.md(?:#[\w-]+)?", text)))
+    return sorted(set(re.findall(r"\b(?:(?:docs|scripts)/[\w/-]+|CONTRIBUTING)\.md(?:#[\w-]+)?", text)))
 
 
 def directory_of(package):
@@ -55,6 +60,20 @@ def test_every_listed_name_is_a_page(capsys):
     names = [line.split()[0] for line in capsys.readouterr().out.partition("\n\n")[0].splitlines()]
     assert {"README", "start", "results/race"} <= set(names)
     assert [docs.main([name]) for name in names] == [0] * len(names)
+
+
+@pytest.mark.parametrize("name", EARLIER_PAGES)
+def test_name_of_an_earlier_page_still_prints_a_page(capsys, name):
+    assert docs.main([f"docs/{name}.md"]) == 0
+    assert capsys.readouterr().out.startswith("# ")
+
+
+@pytest.mark.parametrize(
+    ("page", "heading"), [("experiments#loss-spikes", "## Loss spikes"), ("laptops#apples-gpu", "# Getting started")]
+)
+def test_section_of_a_moved_page_is_found_or_the_whole_page_is_printed(capsys, page, heading):
+    assert docs.main([page]) == 0
+    assert capsys.readouterr().out.startswith(heading)
 
 
 def test_section_includes_its_subsections_and_no_more(capsys):
