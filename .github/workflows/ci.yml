@@ -24,13 +24,8 @@ jobs:
         with:
           python-version: "3.11"
 
-      # The mock GPUs need torch's CPU build, which also saves 5 GB of disk. .ci/run uses .venv.
-      - name: Install the packages
-        run: |
-          python -m venv .venv
-          .venv/bin/pip install --no-deps --index-url https://download.pytorch.org/whl/cpu "$(grep -o '^torch==[0-9.]*' requirements.txt)"
-          .venv/bin/pip install -r tests/requirements.txt
-
-      # The runner's user is not root, so the tests on emulated networks are skipped.
-      - name: Lint, type check and test
+      # This skips the tests on emulated networks, which need root, and those on mock GPUs, which need torch's CPU build.
+      - name: Install, lint, type check and test
         run: bash .ci/run
+        env:
+          PIP_NO_CACHE_DIR: "1" # The packages alone take most of a runner's disk.
