@@ -38,6 +38,11 @@ class DecentMixin(Trainer):
         self._replica: DecentDP | DiLoCo | None = None  # during train(), if there are several ranks
         self.add_callback(_AtEnd(self._unwrap))
 
+    @property
+    def _optimizer(self) -> torch.optim.Optimizer:
+        assert isinstance(self.optimizer, torch.optim.Optimizer)
+        return self.optimizer
+
     def _wrap_model(self, model: nn.Module, training: bool = True, dataloader: Any = None) -> nn.Module:
         """Return a wrapper, which keeps Trainer from adding DDP."""
         if not training or self.args.world_size == 1:
@@ -46,9 +51,7 @@ class DecentMixin(Trainer):
         # evaluation_mode=True leaves out DDP, but keeps the device placement and the mixed precision.
         assert self.model is not None
         self._replica = self._wrapper(self.accelerator.prepare_model(self.model, evaluation_mode=True))
-
-        optimizer: Any = self.optimizer
-        self._replica.attach(optimizer)
+        self._replica.attach(self._optimizer)
         return self._replica
 
     def _unwrap(self) -> None:
@@ -77,23 +80,23 @@ class DecentMixin(Trainer):
 
     def _save_optimizer_and_scheduler(self, output_dir: str) -> None:
         super()._save_optimizer_and_scheduler(output_dir)
-        if self._replica is None or self.optimizer is None:
+        if self._replica is None:
             return
 
-        state = {"model": self._replica.training_state(include_frozen=False), "optimizer": self.optimizer.state_dict()}
+        state = {"model": self._replica.training_state(include_frozen=False), "optimizer": self._optimizer.state_dict()}
         Path(output_dir).mkdir(parents=True, exist_ok=True)
         torch.save(state, self._rank_file(output_dir))
 
     def _load_optimizer_and_scheduler(self, checkpoint: str | None) -> None:
         super()._load_optimizer_and_scheduler(checkpoint)
-        if checkpoint is None or self._replica is None or self.optimizer is None:
+        if checkpoint is None or self._replica is None:
             return
 
         # After a run with DDP or with another number of ranks, all start from the mean and rank 0's optimizer.
         has_file = World.from_env().all_gather(self._rank_file(checkpoint).exists())
         if all(has_file):
             state = torch.load(self._rank_file(checkpoint), map_location="cpu", weights_only=True)
-            self.optimizer.load_state_dict(state["optimizer"])
+            self._optimizer.load_state_dict(state["optimizer"])
             self._replica.load_training_state(state["model"])
         elif any(has_file):
             raise FileNotFoundError(f"{checkpoint} lacks the file of rank {has_file.index(False)}: use an earlier one")

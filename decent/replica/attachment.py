@@ -8,7 +8,7 @@ optimizer declares that it skips such steps itself, as fused optimizers do, and 
 from collections.abc import Callable, Collection, Sequence
 from functools import wraps
 from types import MethodType
-from typing import Any
+from typing import Any, cast
 from weakref import WeakSet
 
 import torch
@@ -18,6 +18,8 @@ from torch.optim import Optimizer
 
 from decent.replica.guards import warn_on_rank_0
 from decent.replica.master_weights import MasterWeightsGuard
+
+_Hook = Callable[[Optimizer], None]
 
 
 def require_attachable(optimizers: Sequence[Optimizer], parameters: Collection[Tensor], island_size: int) -> None:
@@ -91,8 +93,8 @@ class Attachment:
         begins_with_closure = type(optimizer).step.__module__.startswith("torch.optim")
 
         # A compiled step() would otherwise trace the communication, and again for every step number.
-        before_step = torch.compiler.disable(self._before_step)
-        after_step = torch.compiler.disable(self._after_step)
+        before_step = cast(_Hook, torch.compiler.disable(self._before_step))
+        after_step = cast(_Hook, torch.compiler.disable(self._after_step))
 
         # Learning-rate schedulers wrap step() too. They expect a bound method, and look for a mark that wraps() copies.
         @wraps(getattr(plain_step, "__func__", plain_step))

@@ -151,8 +151,9 @@ class Stream:
 
         if self._tuner is not None:
             self._tuner.forget()
-            chooses_again = saved_fragments is None or in_flight.get("has_newcomers")
-            self.n_fragments = None if chooses_again else self._tuner.keep(saved_fragments)
+            self.n_fragments = None
+            if saved_fragments is not None and not in_flight.get("has_newcomers"):
+                self.n_fragments = self._tuner.keep(saved_fragments)
 
         if in_flight["step"] > 0 and self.n_fragments is not None:
             self.start(in_flight["step"])
