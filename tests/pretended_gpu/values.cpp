@@ -137,6 +137,13 @@ static const Tensor& set_size(const Tensor& tensor, IntArrayRef size, Maybe<Memo
   return tensor;
 }
 
+static Tensor& set_storage(Tensor& tensor, Storage storage, int64_t offset, IntArrayRef size, IntArrayRef stride) {
+  TensorImpl* impl = tensor.unsafeGetTensorImpl();
+  impl->set_storage_keep_dtype(std::move(storage));
+  impl->set_sizes_and_strides(size, stride, offset);
+  return tensor;
+}
+
 // Returns a CPU tensor that shares the memory of a GPU tensor, and keeps it alive.
 static Tensor host_view(const Tensor& tensor) {
   if (!tensor.defined() || tensor.is_cpu()) return tensor;
@@ -264,6 +271,7 @@ WITH_KIND(TORCH_LIBRARY_IMPL, aten, KIND, library) {
 
   // These only change metadata.
   library.impl("as_strided", native::as_strided_tensorimpl);
+  library.impl("set_.source_Storage_storage_offset", set_storage);
   library.impl("view", native::view);
   library.impl("_reshape_alias", native::_reshape_alias);
   library.impl("unfold", native::unfold);
