@@ -13,7 +13,11 @@ from decent.ranks.collectives import are_equal
 from tests.multirank.own_loop import WRAPPERS, equal, loss_of, net, train
 from tests.multirank.workers import run_workers
 
-ALL_WRAPPERS = {**WRAPPERS, "gossip in int1": lambda module: DecentDP(module, comm_dtype="int1")}
+ALL_WRAPPERS = {
+    **WRAPPERS,
+    "gossip in int1": lambda module: DecentDP(module, comm_dtype="int1"),
+    "gossip with auto": lambda module: DecentDP(module, fragments="auto"),
+}
 LOST_RANK = 0
 
 
@@ -50,20 +54,24 @@ def continue_from(directory, suffixes):
         state = states[dist.get_rank()]
         if "earlier" in suffixes[dist.get_rank()]:
             state["interrupted"] = True
+            if "kind" in state["in_flight"]:
+                state["in_flight"]["gossip_every"] = 3  # as if "auto" had chosen otherwise
 
         model = wrap(net(seed=1))
         model.load_training_state(state)
         assert model.step == max(state["in_flight"]["step"] for state in states) >= 5, name
         if "gossip" in name:
+            assert len(set(World.from_env().all_gather(model.fragments))) == 1, name
             assert equal(model.module.state_dict().values(), state["module"].values()), name
 
         # The ranks learn on, and reach consensus once the updates stop.
         loss_before = loss_of(model, 0).item()
         train(model, sgd(model), range(4))
+        distance_before = model.consensus_distance()
         train(model, torch.optim.SGD(model.parameters(), lr=0), range(60 + model.step % 2))
         assert loss_of(model, 0).item() < loss_before, name
         distance = model.consensus_distance()
-        assert distance < 0.02, (name, distance)
+        assert distance <= distance_before / 4, name
         if "outer" in model.in_flight():
             assert are_equal(model.in_flight()["outer"][0]), name
 
@@ -86,6 +94,7 @@ def average_on_one_rank():
     assert world.rank == 1 or "all ranks must enter averaged()" in str(caught.value)
 
 
+@pytest.mark.slow
 @pytest.mark.fault
 def test_timeout_of_averaged_on_one_rank_names_that_cause(launcher):
     launcher.run(n=2, train_py=Path(__file__), code=0)
