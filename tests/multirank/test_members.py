@@ -55,7 +55,7 @@ def test_log_names_who_comes_and_goes_and_only_a_join_measures_the_links():
         rows = [line for line in lines if re.search(r"Mbit/s +\d+ ms", line)]
         assert [re.findall(r"\d+ \(\d+%\)", row) for row in rows] == [["5 (50%)"], ["3 (30%)"], ["2 (20%)"]]
         assert ["this machine" in row for row in rows] == [rank == world.rank for rank in range(3)]
-        assert 2 * 2**17 < n_bytes < 3 * 2**17
+        assert 2 * 2**18 < n_bytes < 3 * 2**18
 
         # The same members restart.
         found, same_lines, n_bytes = start(world, shares=(5, 3, 2))
@@ -72,7 +72,7 @@ def test_log_names_who_comes_and_goes_and_only_a_join_measures_the_links():
             notes.remove(Note.IS_LEAVING)
         found, lines, n_bytes = start(world)
         assert lines[:2] == [f"{escaped} left the run", f"{escaped} #2 was lost"]
-        assert n_bytes > 2 * 2**17
+        assert n_bytes > 2 * 2**18
 
         # The first machine pauses the run.
         if world.rank == 0:
@@ -94,6 +94,18 @@ def test_log_names_the_machine_or_the_pair_that_limits_the_traffic():
         assert where in lines[-1]
         assert "8.0 Mbit/s" in lines[-1]
         assert found.slowest_connection == Connection(1e6, 0.1)
+
+
+@in_workers(2, 1)
+def test_no_link_is_blamed_if_the_probe_ends_before_it_is_full():
+    for half_s, is_blamed in ((0.1, False), (1.0, True)):
+        with (
+            patch.object(link_probe, "_time_round_trip", return_value=0.1),
+            patch.object(link_probe, "_time_second_half", return_value=half_s),
+        ):
+            _, lines, _ = start(World.from_env())
+        assert ("is the slowest" in lines[-1]) == is_blamed
+        assert ["at least" in line for line in lines[-3:]] == [not is_blamed] * 3
 
 
 @in_workers(2)

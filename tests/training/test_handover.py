@@ -8,9 +8,11 @@ from typing import NamedTuple
 import pytest
 import torch
 
+from decent.run.checkpoint.format import checkpoint_name
 from decent.run.checkpoint.handover import MAX_MISSED_STEPS, WARMUP_STEPS
 from tests.support.checkpoints import assert_equal, assert_means
-from tests.support.faults import CRASH, at_call, is_rank, on_rank
+from tests.support.faults import CRASH, at_call, on_rank
+from tests.support.launcher import free_port
 
 pytestmark = [pytest.mark.fault, pytest.mark.linux]
 
@@ -20,20 +22,27 @@ SETTINGS = (
     "train.fragments=2"
 )
 
-# Each worker stores the state with which it begins its first step, and the bytes that it has received until then.
+# Each worker stores the state with which it begins its first step, and the bytes that it has received for it.
 UNDER_JOIN = """
-import copy, decent.run.job, torch
+import decent.run.job, torch
 from pathlib import Path
 from tests.multirank.workers import bytes_received
 machine = Path(next(argument for argument in argv[::-1] if argument.startswith("log_dir="))[8:])
 (machine / "notes").mkdir(parents=True, exist_ok=True)
 os.environ["DECENT_JOIN_NOTES"] = f"{machine}/notes"
+os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
+
+def open_run(run, *args, original=decent.run.job.Run.open):
+    run.received_before = bytes_received()  # The link has been measured by now.
+    return original(run, *args)
+decent.run.job.Run.open = open_run
 
 def plan_batches(run, model, dataset, autocast, optimizer, original=decent.run.job.Run.plan_batches):
     plan = original(run, model, dataset, autocast, optimizer)
+    received = bytes_received() - run.received_before
     state = {"model": model.module.state_dict(), "optimizer": optimizer.state_dict()["state"]}
     settings = (str(getattr(model, "comm_dtype", None)), getattr(model, "fragments", None))
-    torch.save((model.step, state, bytes_received(), settings), machine.parent / f"start{run.world.rank}")
+    torch.save((model.step, state, received, settings), machine.parent / f"start{run.world.rank}")
     return plan
 decent.run.job.Run.plan_batches = plan_batches
 """
@@ -72,15 +81,16 @@ class Friends:
             n=workers * len(machines),
             nodes=len(machines),
             log_dirs=[self.directory / name for name in machines],
-            first=UNDER_JOIN + first,
+            first=f"{UNDER_JOIN}os.environ['MASTER_PORT'] = '{free_port()}'\n{first}",
             timeout_s=25,
             code=code,
         )
         return [Started(*torch.load(path)) for path in sorted(self.directory.glob("start*"))]
 
-    def saved(self, machine, name):
+    def saved(self, machine, step, *, emergency=False):
         """Return the states of a checkpoint on a machine's disk."""
-        paths = sorted((self.directory / machine / "ours/checkpoint").glob(f"step-*0{name}/worker-*.pt"))
+        name = checkpoint_name(step, emergency=emergency)
+        paths = sorted((self.directory / machine / "ours/checkpoint").glob(f"{name}/worker-*.pt"))
         states = [state for state in map(torch.load, paths) if "model" in state]
         return [{"model": state["model"], "optimizer": state["parts"]["optimizer"]["state"]} for state in states]
 
@@ -171,9 +181,12 @@ decent.gossip.autotune.AutoTuner.choose = choose
         config.write_text(config.read_text().replace('"int8"', '"auto"'))
     (friends.directory / "c/notes/has_trained").unlink()
 
-    lose_peer = "import decent.errors; raise decent.errors.PeerError('rank 2 was lost')"
-    faults = at_call(4, "DecentDP.mix", lose_peer, when=is_rank(1)) + at_call(4, "DecentDP.exchange", "pass")
-    faults += at_call(5, "DecentDP.mix", CRASH, when=is_rank(2))
+    # Rank 1 notices the crash before its eighth update, which rank 0 has already made.
+    wait_for_rank_0 = "while not os.path.exists('updated'): time.sleep(0.01)\n"
+    lose_peer = "raise decent.errors.PeerError('rank 2 was lost')"
+    faults = on_rank(0, at_call(5, "ranks.signals.StopRequest.agreed", "open('updated', 'w').close()"))
+    faults += on_rank(1, at_call(4, "DecentDP.mix", wait_for_rank_0 + lose_peer))
+    faults += on_rank(2, at_call(5, "DecentDP.mix", wait_for_rank_0 + CRASH))
     friends.train("acb", *auto, until=99, first=choose + faults, code=None)
 
     [a_step], [c_step] = (
@@ -181,11 +194,13 @@ decent.gossip.autotune.AutoTuner.choose = choose
         for machine in "ac"
     )
     assert c_step == 7 < a_step
+    [a_state] = friends.saved("a", a_step, emergency=True)
+    [c_state] = friends.saved("c", c_step, emergency=True)
 
     c, a = friends.train("ca", *auto, "train.shares=auto", until=a_step + 1)
     assert a.step == c.step == a_step
-    assert_kept(a, *friends.saved("a", f"{a_step}-left"))
-    assert_kept(c, *friends.saved("c", "7-left"))
+    assert_kept(a, a_state)
+    assert_kept(c, c_state)
     assert a.settings == c.settings == ("torch.int1", 3)
 
 
@@ -193,7 +208,7 @@ def test_damaged_state_is_replaced_and_a_lost_donor_costs_nothing(friends):
     [path] = friends.directory.glob("b/ours/checkpoint/step-*04/worker-*.pt")
     path.write_bytes(b"damaged")
 
-    lose_donor = on_rank(0, "decent.run.checkpoint.handover.send_along_ = lambda *_: os._exit(137)")
+    lose_donor = on_rank(0, "decent.run.checkpoint.transfer.send_along_ = lambda *_: os._exit(137)")
     friends.train("ab", until=5, first="decent.Liveness.TIMEOUT_S = 1\n" + lose_donor, code=None)
     assert friends.run.codes == [137, 1]
     assert not list(friends.directory.glob("b/ours/checkpoint/*-left"))
@@ -232,3 +247,26 @@ def test_backends_that_need_equal_states_get_the_whole_newest_one(launcher, tmp_
 
     for rank in friends.train("ab", until=4):
         assert_kept(rank, *friends.saved("b", 3))
+
+
+def test_streaming_sends_the_global_parameters_to_a_newcomer_and_nothing_after_a_crash(launcher, tmp_path):
+    streaming = ("train.backend=diloco", "train.streaming=true", "train.comm_dtype=auto", "train.fragments=8")
+    friends = Friends(launcher, tmp_path, *streaming)
+    friends.train("abc", until=99, first=on_rank(2, at_call(11, "DiLoCo.exchange", CRASH)), code=None)
+
+    b, a = friends.train("ba", until=14)
+    assert a.step >= 10
+    assert max(a.bytes_per_parameter, b.bytes_per_parameter) < 1.3  # One fragment of z and v may differ.
+    assert all(state["exp_avg"].any() for rank in (a, b) for state in rank.state["optimizer"].values())
+
+    a, b, c = friends.train("abc", until=15)
+    [path] = tmp_path.glob("a/ours/checkpoint/step-*14/worker-*.pt")
+    [z], _ = torch.load(path)["in_flight"]["outer"]
+    sizes = [x.numel() for x in a.state["model"].values()]
+    z_by_name = {
+        name: values.view_as(x)
+        for (name, x), values in zip(a.state["model"].items(), z[: sum(sizes)].split(sizes), strict=True)
+    }
+    assert_received(c, z_by_name)
+    assert_kept(a, *friends.saved("a", 14))
+    assert max(a.bytes_per_parameter, b.bytes_per_parameter) < 0.3
