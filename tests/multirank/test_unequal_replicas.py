@@ -59,4 +59,5 @@ def test_replicas_far_apart_reach_their_weighted_mean_with_every_codec():
 
         with model.averaged():
             torch.testing.assert_close(model.module.weight, mean, rtol=0, atol=1e-4)
-        assert (model.module.weight - mean).square().mean().sqrt() < 0.03, comm_dtype
+        distance = (model.module.weight - mean).square().mean().sqrt().item()
+        assert distance < 0.03, f"{comm_dtype}: {distance}"
