@@ -26,10 +26,11 @@ SETTINGS = (
 )
 METHODS = {"gossip": "", "streaming": "train.backend=diloco train.streaming=true"}
 
-# In bytes per parameter. Beside so small a model, connecting and the probe of the links count too.
+# In bytes per parameter. Beside so small a model, connecting takes about 0.2, and the probe of the links 0.45. The rest
+# allows for heartbeats and for visits to the lobby, which grow with the time that a restart takes on a busy machine.
 MODEL = 2
-RESTART = 0.25
-RESTART_WITH_PROBE = 0.9
+RESTART = 0.5
+RESTART_WITH_PROBE = 1.25
 
 # After every training step, the worker records its process id and the bytes that its machine has received and sent.
 # Then it sleeps, so that it does not starve the processes that are starting.
