@@ -27,27 +27,36 @@ SETTINGS = (
 METHODS = {"gossip": "", "streaming": "train.backend=diloco train.streaming=true"}
 
 # In bytes per parameter. Beside so small a model, connecting takes about 0.2, and the probe of the links 0.45. The rest
-# allows for heartbeats and for visits to the lobby, which grow with the time that a restart takes on a busy machine.
+# allows for heartbeats and for other machines' visits, which grow with the time that a restart takes on a busy machine.
 MODEL = 2
 RESTART = 0.5
 RESTART_WITH_PROBE = 1.25
 
 # After every training step, the worker records its process id and the bytes that its machine has received and sent.
-# Then it sleeps, so that it does not starve the processes that are starting.
+# Then it sleeps, so that it does not starve the processes that are starting. A machine that has waited in the lobby
+# counts from the start of its worker, because its visits there grow with the time that the others need.
 COUNT_BYTES = """
-def count_bytes(*_):
-    if "RANK" in os.environ and os.path.exists(os.environ["DECENT_JOIN_NOTES"] + "/is_training"):
-        counters = [open(f"/sys/class/net/eth0/statistics/{name}_bytes").read().strip() for name in ("rx", "tx")]
-        with open("traffic", "a") as file:
-            print(os.getpid(), *counters, file=file)
+def has_note(name):
+    return os.path.exists(os.path.join(os.environ["DECENT_JOIN_NOTES"], name))
+
+def record_bytes(pid):
+    counters = [open(f"/sys/class/net/eth0/statistics/{name}_bytes").read().strip() for name in ("rx", "tx")]
+    with open("traffic", "a") as file:
+        print(pid, *counters, file=file)
+
+def record_step(*_):
+    if has_note("is_training"):
+        record_bytes(os.getpid())
         time.sleep(0.4)
 
-def watch_imports_to_count(event, arguments):
-    if event == "import" and arguments[0] == "decent.run.start":
+def start_recording(event, arguments):
+    if event == "import" and arguments[0] == "decent.run.start" and "RANK" in os.environ:
         from torch.optim.optimizer import register_optimizer_step_post_hook
-        register_optimizer_step_post_hook(count_bytes)
+        register_optimizer_step_post_hook(record_step)
+        if not has_note("has_trained"):
+            record_bytes(0)
 
-sys.addaudithook(watch_imports_to_count)
+sys.addaudithook(start_recording)
 """
 
 
@@ -62,9 +71,9 @@ def build_machines(lab, launcher, tmp_path):
 
 
 def bytes_of_last_restart(machine):
-    """Return what a machine has received and sent between the last step of a worker and the first of the next."""
+    """Return what a machine has received and sent between its worker's first step and the record before that."""
     lines = (machine.directory / "traffic").read_text().splitlines()
-    records = [[0, 0, 0]] + [list(map(int, line.split())) for line in lines]
+    records = [list(map(int, line.split())) for line in lines]
     pids = [pid for pid, _, _ in records]
     first = pids.index(pids[-1])
 
