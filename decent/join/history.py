@@ -1,4 +1,4 @@
-"""What `decent join` remembers of a run between two commands: join.json, in the run directory of every machine.
+"""The memory of `decent join` between two commands: join.json, in the run directory of every machine.
 
 Workers resume from the newest state on any disk, so that a crash of the first machine loses nothing. To go back on
 purpose, its user removes checkpoints there. The file tells the two cases apart, because it names the newest checkpoint

@@ -12,7 +12,7 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from decent import build_topology
 from decent.codecs.base import INT1
-from decent.gossip import background, channel, exchange
+from decent.gossip import channel, exchange, host_memory
 
 NO_KERNEL = r"prim|profiler|empty|recv"  # NCCL fuses a receive and a send into one kernel.
 
@@ -43,7 +43,7 @@ def test_exchange_of_the_largest_gpt2_fits_in_the_kernel_queue(monkeypatch, name
     """The queue holds about 1,000 kernels. With more, the next forward pass would have to wait."""
     dist.init_process_group("fake", store=FakeStore(), rank=0, world_size=nodes * local)
     monkeypatch.setattr(dist, "get_backend", lambda: "nccl")
-    monkeypatch.setattr(background, "Thread", InlineThread)
+    monkeypatch.setattr(host_memory, "Thread", InlineThread)
     monkeypatch.setattr(channel, "new_group", lambda device, timeout_s, ranks=None: dist.new_group(ranks))
     counts = []
     try:
