@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Plots the wall-clock comparisons of gossip, DiLoCo, PowerSGD and DDP on slow networks.
+# Plots the wall-clock comparisons of gossip, DiLoCo and DDP on slow networks.
 #   bash scripts/compare.sh
 # It uses the runs stored in docs/results. Missing runs are trained first, which needs root.
 set -euo pipefail

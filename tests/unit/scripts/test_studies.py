@@ -108,27 +108,32 @@ def test_wall_clock_comparison_fits_its_steps_to_the_time_and_is_not_repeated(tm
 
     monkeypatch.setattr(experiments, "train", train)
     monkeypatch.setattr(experiments, "make_corpus", lambda _: None)
-    plans = {}
-    for model, path in race.PLANS.items():
-        text = path.read_text().replace("../../config", f"{ROOT}/config").replace("../img/", "")
-        (tmp_path / path.name).write_text(text)
-        plans[model] = tmp_path / path.name
-    monkeypatch.setattr(race, "PLANS", plans)
+    text = race.PLANS["gpt2"].read_text().replace("../../config", f"{ROOT}/config").replace("../img/", "")
+    (tmp_path / "race-gpt2.toml").write_text(text)
+    monkeypatch.setattr(race, "PLANS", {"gpt2": tmp_path / "race-gpt2.toml"})
     monkeypatch.setattr(race, "RESULTS", tmp_path)
-    (tmp_path / "race.md").write_text("<!-- race-gpt2 -->\n<!-- race -->\n")
-    command = ["1.5gbit", "4", "--latency", "30ms"]
+    (tmp_path / "race.md").write_text("<!-- race-gpt2 -->\n")
+
+    command = ["--model", "gpt2", "1.5gbit", "4", "--latency", "30ms"]
     assert race.main(command) == 0
     assert {name for name, _ in trained} == {"1.5gbit 4 30ms"}
-    first_guesses, corrected = trained[::2], trained[1::2]
-    assert [n_steps for _, n_steps in corrected] == 6 * [400] + 6 * [200]  # four variants with three seeds each
-    assert len({n_steps for _, n_steps in first_guesses}) == 4
+    assert [n_steps for _, n_steps in trained] == [60, 400, 60, 400, 60, 200]  # a first guess, and its correction
+
     trained.clear()
     assert race.main(command) == race.main([]) == 0
-    assert ("1.5gbit 4 30ms", 400) not in trained
-    assert ("100mbit 30", 60) in trained  # This plan makes no first guess.
+    assert {name for name, _ in trained} == {"100mbit 30"}
     page = (tmp_path / "race.md").read_text()
     assert "100 Mbit/s, 30 min" in page
-    assert "5 Mbit/s, 60 ms round trip, 2 min" in page
-    assert '| gossip, int8, gossip_every = "auto" |               3.08 |' in page
-    assert re.search(r'Gossip, "auto" +\| +3.08 \(0.00\) \|', page)
-    assert (tmp_path / "race.png").stat().st_size > 10_000
+    assert re.search(r"Gossip, int8 +\| +3.08 \|", page)
+    assert (tmp_path / "race-gpt2.png").stat().st_size > 10_000
+
+
+SHIPPED_PLANS = [path for path in sorted(ROOT.glob("docs/results/*.toml")) if path.with_suffix(".jsonl").exists()]
+
+
+@pytest.mark.parametrize("path", SHIPPED_PLANS, ids=lambda path: path.stem)
+def test_every_run_of_a_shipped_plan_is_stored(path):
+    plan, _ = read_plan(path)
+    results = experiments.read_results(path.with_suffix(".jsonl"))
+    studies = plan.studies | plan.paced_races
+    assert [name for name, study in studies.items() if study.missing_trials(results)] == []

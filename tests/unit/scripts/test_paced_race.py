@@ -1,0 +1,168 @@
+"""Paced races: the stages of their plan, the pace of their workers, and their plot."""
+
+import math
+from types import SimpleNamespace
+
+import pytest
+import torch
+
+from config import ModelConfig
+from model import GPT
+from scripts import experiments
+from scripts.common import figures
+from scripts.lab import paced, race
+from scripts.lab.plan import read_plan
+from scripts.lab.trials import configure
+from tests.support.launcher import ROOT
+
+PLAN = f"""
+config = "{ROOT}/config/quickstart.toml"
+
+[paced_races.race]
+title = "Race"
+workers = 4
+race = "5mbit 1 60ms"
+sequence_ms = 20
+update_ms = 40
+picture = "race.png"
+lr = [0.001, 0.002, 0.004, 0.008, 0.016]
+warmup = [0.1, 0.3, 0.6]
+tuning_seed = 1
+seeds = [21, 22]
+
+[[paced_races.race.arms]]
+name = "DDP"
+set = "train.backend=pytorchddp"
+choices = ["train.global_batch_size=32", "train.global_batch_size=64"]
+
+[[paced_races.race.arms]]
+name = "Gossip"
+set = "train.fragments=auto"
+
+[[paced_races.race.arms]]
+name = "Alone"
+workers = 1
+unlimited = true
+"""
+
+
+@pytest.fixture
+def plan(tmp_path):
+    (tmp_path / "race.toml").write_text(PLAN)
+    return tmp_path / "race.toml"
+
+
+@pytest.fixture
+def runs(monkeypatch):
+    """Replace training by a formula whose best point is a batch of 64, a rate of 0.008 and a warmup of 30%."""
+    runs = []
+
+    def run(config, trial):
+        train = configure(config, trial).train
+        runs.append((trial, train))
+
+        warmup = train.lr_schedule.warmup_steps / train.n_steps
+        loss = 3 + abs(math.log(train.lr_schedule.lr / 0.008)) + abs(warmup - 0.3) + 32 / train.global_batch_size
+        result = {"val_loss": loss, "n_steps": train.n_steps}
+        if not trial.race:
+            return result
+
+        step_s = train.global_batch_size / 32 if train.backend == "pytorchddp" else 0.2
+        chosen = "train.fragments=3" if train.fragments == "auto" else ""
+        return result | {"step_s": step_s, "missed": 0, "chosen": chosen, "curve": [(0.5, loss + 1), (1, loss)]}
+
+    monkeypatch.setattr(experiments, "run", run)
+    monkeypatch.setattr(experiments, "make_corpus", lambda _: None)
+    return runs
+
+
+def test_every_variant_is_timed_at_its_best_point_for_the_same_time(plan, runs):
+    experiments.run_plan(plan)
+
+    reported = [(trial, train) for trial, train in runs if train.seed != 1]
+    assert [(trial.race, train.global_batch_size, train.n_steps) for trial, train in reported].count(
+        ("5mbit 1 60ms", 64, 30)
+    ) == 2
+    assert {(trial.race, trial.workers, train.n_steps) for trial, train in reported} == {
+        ("5mbit 1 60ms", 4, 30),
+        ("5mbit 1 60ms", 4, 300),
+        ("unlimited 1", 1, 300),
+    }
+    assert {trial.program for trial, _ in reported} == {"scripts.lab.paced 20 40"}
+    assert {(train.lr_schedule.lr, train.lr_schedule.warmup_steps / train.n_steps) for _, train in reported} == {
+        (0.008, 0.3)
+    }
+
+    runs.clear()
+    experiments.run_plan(plan)
+    assert runs == []
+
+
+def test_tuning_uses_what_auto_chose_on_the_link(plan, runs):
+    experiments.run_plan(plan)
+
+    gossip = [(trial, train) for trial, train in runs if trial.workers == 4 and train.backend == "decentdp"]
+    assert {(bool(trial.race), train.fragments) for trial, train in gossip} == {(True, "auto"), (False, 3)}
+
+
+def test_race_can_be_run_on_other_links(plan, runs, monkeypatch):
+    monkeypatch.setattr(race, "PLANS", {"quickstart": plan})
+    assert race.main(["1mbit,2mbit", "4"]) == 0
+    assert {trial.race for trial, _ in runs} == {"1mbit 4", "2mbit 4", "unlimited 4", ""}
+
+
+def test_invalid_variant_is_named(plan, refusal):
+    plan.write_text(PLAN.replace("size=64", "size=66"))
+    assert 'paced_races.race, variant "DDP"' in refusal(experiments.main, plan)
+
+
+def test_color_of_a_method_does_not_depend_on_its_place_in_the_plan(plan, runs, monkeypatch):
+    experiments.run_plan(plan)
+    drawn = []
+    monkeypatch.setattr(figures, "save_picture", lambda figure, _: drawn.append(figure))
+    study = read_plan(plan)[0].paced_races["race"]
+
+    for arms in (study.arms, study.arms[::-1]):
+        results = experiments.read_results(plan.with_suffix(".jsonl"))
+        experiments.draw(study.model_copy(update={"arms": arms}), results, plan.with_suffix(".png"))
+
+    for figure in drawn:
+        [legend] = figure.legends
+        names = [text.get_text().split()[-1] for text in legend.get_texts()]
+        colors = dict(zip(names, (line.get_color() for line in legend.get_lines()), strict=True))
+        assert colors == {
+            "DDP": figures.method_color("pytorchddp"),
+            "Gossip": figures.method_color("decentdp"),
+            "Alone": figures.method_color(None),
+        }
+
+
+@pytest.mark.parametrize(
+    ("compute_s", "elapsed_s", "n_late_steps"),
+    [
+        ([0.0] * 5, 5.0, 0),
+        ([9.0, 9.0, 0.5, 0.5, 0.5], 5.0, 0),  # The first two steps count like the others.
+        ([0.5, 0.5, 1.5, 0.5, 0.1], 5.0, 1),  # Later steps make up for a slow one.
+        ([1.6] * 5, 8.0, 3),
+    ],
+)
+def test_worker_keeps_its_pace_however_fast_it_computes(monkeypatch, compute_s, elapsed_s, n_late_steps):
+    clock = SimpleNamespace(now_s=0.0)
+    clock.perf_counter = lambda: clock.now_s
+    clock.sleep = lambda duration_s: setattr(clock, "now_s", clock.now_s + duration_s)
+    monkeypatch.setattr(paced, "time", clock)
+
+    gpt = GPT(ModelConfig(n_layers=1, n_heads=1, n_embd=8, vocab_size=16), 4)
+    optimizer = torch.optim.SGD(gpt.parameters())
+    pacer = paced._Pacer(sequence_ms=400, update_ms=200)
+    pacer.attach(gpt, optimizer)
+
+    tokens = torch.zeros(2, 4, dtype=torch.long)
+    for duration_s in compute_s:
+        _, loss = gpt(tokens, tokens)
+        clock.sleep(duration_s)
+        loss.backward()
+        optimizer.step()
+
+    assert pacer.elapsed_s(5) == pytest.approx(elapsed_s)
+    assert pacer.n_late_steps == n_late_steps
