@@ -12,6 +12,7 @@ scripts/lab/paced.py is the program of all these runs.
 """
 
 import math
+from collections.abc import Iterator
 from statistics import mean, stdev
 from typing import Annotated, NamedTuple
 
@@ -47,8 +48,13 @@ class Entrant(Section):
     workers: Count | None = None  # default: the race's
     unlimited: bool = False  # whether its links have neither a rate limit nor latency
     probe_steps: Count = 30  # timed steps of its probe: whole periods of its communication
+    tuning_steps: list[Count] | None = None  # length of its tuning runs, per choice; default: as many as fit
     lr: Positive | None = None  # replaces the race's list
     warmup: Positive | None = None  # replaces the race's list
+
+    def _find_conflicts(self) -> Iterator[str]:
+        if self.tuning_steps is not None and len(self.tuning_steps) != len(self.choices):
+            yield f'variant "{self.name}": tuning_steps = {self.tuning_steps} needs one number for each choice'
 
 
 class PacedRace(Section):
@@ -155,6 +161,8 @@ class PacedRace(Section):
         """Return a run with as many steps as fit into the race."""
         probe = results[self.probes(arm)[point.choice]]
         n_steps = max(STARTUP_STEPS + 1, round(60 * Race.parse(self.race).minutes / probe.get("step_s", math.nan)))
+        if arm.tuning_steps and seed == self.tuning_seed:
+            n_steps = arm.tuning_steps[point.choice]
         warmup_steps = min(n_steps - 1, math.ceil(n_steps * self._warmups(arm)[point.warmup]))
 
         overrides = [

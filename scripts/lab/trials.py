@@ -38,6 +38,7 @@ class Result(TypedDict):
     val_loss: float  # in nats per token; inf if the run diverged
     n_steps: NotRequired[int]
     consensus_distance: NotRequired[float]
+    global_val_loss: NotRequired[float]  # of DiLoCo's global parameters; see scripts/lab/global_parameters.py
     curve: NotRequired[list[tuple[float, float]]]  # (minutes, validation loss) in a wall-clock comparison
 
     # The results of scripts/lab/paced.py:
