@@ -38,6 +38,7 @@ class Result(TypedDict):
     val_loss: float  # in nats per token; inf if the run diverged
     n_steps: NotRequired[int]
     consensus_distance: NotRequired[float]
+    global_val_loss: NotRequired[float]  # of DiLoCo's global parameters; see scripts/lab/global_parameters.py
     curve: NotRequired[list[tuple[float, float]]]  # (minutes, validation loss) in a wall-clock comparison
 
     # The results of scripts/lab/paced.py:
@@ -52,7 +53,8 @@ Results = dict[Trial, Result]
 
 def sort_keys(keys: str, outer: dict[str, float] | None = None) -> str:
     """Return overrides in a canonical form: sorted, with the last value of each key. `outer` is Arm.outer."""
-    values = dict(override.split("=", 1) for override in keys.split())
+    stored_keys = keys.replace("train.fragments=", "train.gossip_every=")  # Results files have this key's first name.
+    values = dict(override.split("=", 1) for override in stored_keys.split())
 
     if outer:
         values["train.backend"] = "diloco"
