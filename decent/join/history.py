@@ -58,7 +58,7 @@ class History:
     def follow_rollbacks(self, rollbacks: Mapping[str, int]) -> None:
         """On another machine: set aside the checkpoints that the run has abandoned in this machine's absence."""
         missed_steps = [step for time, step in rollbacks.items() if time not in self.rollbacks]
-        self.rollbacks = dict(rollbacks)
+        self.rollbacks |= rollbacks  # After a takeover, the new first machine may know fewer.
         if missed_steps:
             set_aside_after(self._run_dir / "checkpoint", min(missed_steps))
             self.save()

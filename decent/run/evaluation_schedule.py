@@ -17,7 +17,7 @@ from decent.run.reporting.run_log import RunLog
 
 _TIME_FRACTION = 0.05
 _TOLERANCE = 0.1  # Steps vary, so an evaluation may come earlier by this fraction of its interval.
-_MAX_INITIAL_TRANSFER_S = 60  # A longer one is not worth the loss of the initial weights.
+_MAX_INITIAL_TRANSFER_S = 60  # A resumed run does not begin with an evaluation that would send for longer.
 _FORWARD_FRACTION = 1 / 3  # of the time of a training step
 
 
@@ -42,7 +42,7 @@ class EvaluationSchedule:
 
     @property
     def allows_initial_evaluation(self) -> bool:
-        """Return whether new weights or new data may be evaluated before the first step."""
+        """Return whether new weights or new data may be evaluated before the first step of a resumed run."""
         return self._transfer_s <= _MAX_INITIAL_TRANSFER_S
 
     def is_due(self, step: int) -> bool:
@@ -75,8 +75,9 @@ class EvaluationSchedule:
             return since.step, 0, 0.0
         step_s = since.train_time_s / since.step
 
+        # An earlier process may have had fewer or faster members, and an evaluation at step 0 sends no model.
         pause_s = self._log.evaluation_s
-        if not self._log.has_evaluated:  # An earlier process may have had fewer or faster members.
+        if not self._log.has_evaluated or self._log.last.get("step") == 0:
             pause_s = max(pause_s, self._transfer_s + self._count_batches() * _FORWARD_FRACTION * step_s)
 
         training_s = pause_s * (1 - _TIME_FRACTION) / _TIME_FRACTION

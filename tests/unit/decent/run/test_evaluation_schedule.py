@@ -45,6 +45,10 @@ class Simulation:
         n_steps = self.step - max(self.evaluated, default=0)
         return Reading(n_steps, n_steps * self.step_s, sent_bytes=0, network_wait_s=0)
 
+    @property
+    def last(self):
+        return {"step": self.evaluated[-1]} if self.evaluated else {}
+
     def train(self, until):
         while self.step < until:
             self.step += 1
@@ -83,3 +87,12 @@ def test_cheap_evaluations_keep_the_configured_interval(overrides):
     run = Simulation("train.n_steps=3500", "log.eval_interval=1000", *overrides, step_s=2, pause_s=20, link=link)
     assert run.schedule.allows_initial_evaluation
     assert run.train(3500) == [1000, 2000, 3000, 3500]
+
+
+def test_the_short_evaluation_at_step_0_does_not_set_the_interval():
+    run = Simulation("train.n_steps=100000", "log.eval_interval=100", step_s=2, pause_s=320)
+    run.evaluated = [0]
+    run.has_evaluated = True
+    run.evaluation_s = 1
+
+    assert run.train(until=2000) == [0]
