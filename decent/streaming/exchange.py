@@ -28,7 +28,7 @@ from torch.profiler import record_function
 from decent.backend import Traffic
 from decent.codecs.facts import INT2_BYTES, INT2_GROUP
 from decent.codecs.int2 import TwoBits
-from decent.gossip.background import Instant
+from decent.gossip.background import Instant, Thread
 from decent.gossip.channel import Channel, Handshake, Swap
 from decent.gossip.exchange import Timing
 from decent.gossip.host_memory import choose_background, download
@@ -123,6 +123,7 @@ class FragmentExchange:
         self._instants: list[Instant] = []  # its start, the end of its handshake, and its end
 
         self._background = choose_background(device, timeout_s)
+        self._handshake_timer = Thread()
         self._channel = Channel(None, self._via, timeout_s)
         close_at_end(self._close)
 
@@ -236,9 +237,10 @@ class FragmentExchange:
 
             transfers = self._expect_transfers()
             handshake.wait_until_sent()
+            self._time_handshake(handshake)
 
             errors = [self._send_change(transfer) for transfer in transfers]
-            handshake.wait()
+            self._handshake_timer.wait()
             owner_errors = [self._average_shard(transfer) for transfer in transfers]
             mean_changes = [self._gather_mean(transfer) for transfer in transfers]
             self._results = list(map(_Result, self._chunks, errors, owner_errors, mean_changes))
@@ -247,6 +249,13 @@ class FragmentExchange:
                 torch.cuda.current_stream(self._device).synchronize()
             assert handshake.ended is not None
             self._instants = [started, handshake.ended, Instant(self._via)]
+
+    def _time_handshake(self, handshake: Handshake) -> None:
+        """Make the handshake note when it ends. If that waited for the codec, "auto" would take it for latency."""
+        if self.is_timed and self._channel.backend == "gloo":
+            self._handshake_timer.run(handshake.wait)
+        else:
+            handshake.wait()  # Under NCCL this only orders the stream.
 
     def _send_change(self, transfer: _Transfer) -> Tensor:
         """Start the all-to-all of q_i, and return the new e_i."""

@@ -31,9 +31,15 @@ def backward_through_all(module, rank, step):
     backward(module, rank, step + 1)  # In step 0 a parameter has no gradient, which an island does not allow.
 
 
-def assert_matches_the_simulation(case, changing_fragments=None):
+def assert_matches_the_simulation(case, changing_fragments=None, *, has_own_ddp=False):
     world = World.from_env()
-    model = DiLoCo(Net(seed=world.rank).double(), streaming=True, **case._asdict())
+    module = Net(seed=world.rank).double()
+    if has_own_ddp:
+        group, _ = dist.new_subgroups(case.island_size)
+        module = nn.parallel.DistributedDataParallel(module, process_group=group)
+    model = DiLoCo(
+        module, streaming=True, **case._replace(island_size=1 if has_own_ddp else case.island_size)._asdict()
+    )
     optimizer = make_optimizer("adamw", model)
 
     for step in range(N_STEPS):
@@ -62,6 +68,8 @@ def compare_with_the_simulation(cases):
     with patch.object(plan, "_MIN_CHUNK_GROUPS", 7):  # Several chunks, which the ranks do not divide.
         for case in cases:
             assert_matches_the_simulation(case)
+            if case.island_size == 2:
+                assert_matches_the_simulation(case, has_own_ddp=True)
         assert_matches_the_simulation(Case(1), changing_fragments=lambda step: 1 + step // 2)
 
 

@@ -229,6 +229,27 @@ def test_islands_split_and_merge_on_their_own_disks(friends):
     assert max(rank.bytes_per_parameter for rank in started) < 0.4
 
 
+@pytest.mark.slow
+def test_each_rank_of_a_streaming_island_keeps_its_own_error_buffer(launcher, tmp_path):
+    streaming = "train.backend=diloco train.streaming=true train.comm_dtype=auto train.island_size=2"
+    friends = Friends(launcher, tmp_path, *streaming.split())
+    friends.train("ab", until=4, workers=2)
+    paths = sorted((tmp_path / "a/ours/checkpoint" / checkpoint_name(4)).glob("worker-*.pt"))
+    saved = [torch.load(path)["in_flight"]["errors"] for path in paths]
+
+    save_errors = """
+def resume(model, in_flight, original=decent.DiLoCo.resume_exchange):
+    original(model, in_flight)
+    torch.save(model.in_flight()["errors"], machine / f"errors{os.environ['RANK']}")
+decent.DiLoCo.resume_exchange = resume
+"""
+    friends.train("a", until=5, workers=2, first=save_errors)
+    for rank, (errors,) in enumerate(saved):
+        (found,) = torch.load(tmp_path / f"a/errors{rank}")
+        assert errors.any()
+        assert torch.equal(found, errors[: len(found)])
+
+
 def test_initial_weights_that_differ_are_sent_in_bfloat16(launcher, tmp_path):
     other_build = """
 normal_ = torch.nn.init.normal_

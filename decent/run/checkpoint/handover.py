@@ -140,4 +140,10 @@ def _read_island_state(world: World, own: CheckpointIndex, island_size: int) -> 
     if stop > first + 1:
         mean = storage.read_mean(own, states[first:stop])
         state.update(model=mean["model"], parts=mean["parts"])
+
+    # With streaming, each rank of an island has an error buffer of its own, for the groups that it sends.
+    saved_rank = states[first] * island_size + world.rank % island_size
+    has_own_errors = "errors" in state.get("in_flight", {}) and own.island_size == island_size > 1
+    if has_own_errors and saved_rank in own.find_workers():
+        state["in_flight"] = storage.read_worker(own, saved_rank)["in_flight"]
     return state
