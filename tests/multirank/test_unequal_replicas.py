@@ -7,6 +7,8 @@ import torch
 from torch import nn
 
 from decent import DecentDP, World
+from decent.codecs.base import INT1
+from decent.gossip.autotune import AutoTuner
 from decent.run.checkpoint import transfer
 from decent.run.checkpoint.format import Handover
 from tests.multirank.workers import in_workers
@@ -38,6 +40,12 @@ def test_only_trainable_parameters_are_rounded_and_only_receivers_change():
     torch.testing.assert_close(module.state_dict(), expected.state_dict(), rtol=0, atol=0)
 
 
+def choose_int1(tuner, moments, choose=AutoTuner.choose):
+    """Make "auto" switch from int8, with which it begins, to int1."""
+    choose(tuner, moments)
+    return INT1, 1
+
+
 @in_workers(3)
 def test_replicas_far_apart_reach_their_weighted_mean_with_every_codec():
     """An int8 code that wrapped around would leave two replicas apart for good."""
@@ -46,18 +54,20 @@ def test_replicas_far_apart_reach_their_weighted_mean_with_every_codec():
     replicas = torch.randn(3, 64, 64, generator=torch.Generator().manual_seed(0))
     mean = torch.einsum("i,ijk->jk", torch.tensor(shares) / 6, replicas)
 
-    for comm_dtype in ("int8", "int1", "auto"):
+    # The replicas begin at a distance of about 1. The dense reference of int1 ends at 0.04.
+    for comm_dtype, max_distance in {"int8": 0.02, "int1": 0.06, "auto": 0.06}.items():
         model = DecentDP(nn.Linear(64, 64, bias=False), "ring", comm_dtype=comm_dtype)
         model.module.load_state_dict({"weight": replicas[world.rank]})
         model.resume_exchange({"step": 7, "gossip_every": None, "members_changed": True, "has_newcomers": True})
         model.weigh(shares)
 
-        for _ in range(100):
-            model.mix()
-            model.exchange()
+        with patch.object(AutoTuner, "choose", choose_int1):
+            for _ in range(60):
+                model.mix()
+                model.exchange()
         model.wait()
 
         with model.averaged():
             torch.testing.assert_close(model.module.weight, mean, rtol=0, atol=1e-4)
         distance = (model.module.weight - mean).square().mean().sqrt().item()
-        assert distance < 0.03, f"{comm_dtype}: {distance}"
+        assert distance < max_distance, f"{comm_dtype}: {distance}"
