@@ -11,7 +11,7 @@ import torch.distributed as dist
 from decent import DecentDP, PeerError, World
 from decent.ranks.collectives import are_equal
 from tests.multirank.own_loop import WRAPPERS, equal, loss_of, net, train
-from tests.multirank.workers import run_workers
+from tests.multirank.workers import in_workers, run_workers
 
 ALL_WRAPPERS = {
     **WRAPPERS,
@@ -71,7 +71,7 @@ def continue_from(directory, suffixes):
         train(model, torch.optim.SGD(model.parameters(), lr=0), range(60 + model.step % 2))
         assert loss_of(model, 0).item() < loss_before, name
         distance = model.consensus_distance()
-        assert distance <= distance_before / 4, name
+        assert distance <= distance_before / 4, (name, distance, distance_before)
         if "outer" in model.in_flight():
             assert are_equal(model.in_flight()["outer"][0]), name
 
@@ -81,6 +81,21 @@ def test_survivors_save_and_continue_from_different_steps(launcher, tmp_path):
     launcher.run(str(tmp_path), n=3, train_py=Path(__file__), code=0)
     for suffixes in (["1", "2-earlier"], ["2"]):
         run_workers(launcher, len(suffixes), continue_from, tmp_path, suffixes)
+
+
+@in_workers(2)
+def test_ranks_of_an_island_must_continue_from_the_same_weights():
+    def state_of(seed):
+        state = DecentDP(net()).training_state()
+        return {**state, "module": net(seed).state_dict(), "interrupted": True}
+
+    model = DecentDP(net(), island_size=2)
+    with pytest.raises(ValueError, match=r"ranks 0 and 1 .* island"):
+        model.load_training_state(state_of(seed=1 + dist.get_rank()))
+    assert equal(model.parameters(), net().parameters())
+
+    model.load_training_state(state_of(seed=1))
+    assert equal(model.parameters(), net(seed=1).parameters())
 
 
 def average_on_one_rank():
