@@ -19,7 +19,7 @@ from typing import Annotated, NamedTuple
 from pydantic import Field
 
 from config import Count, Positive, Section, Seed
-from scripts.lab.trials import Race, Results, Row, Trial, sort_keys
+from scripts.lab.trials import Race, Result, Results, Row, Trial, sort_keys
 
 PACED_PROGRAM = "scripts.lab.paced"
 PACED_RESULT = "paced.json"  # The Result of a run, in its directory.
@@ -65,7 +65,8 @@ class PacedRace(Section):
     race: str  # bandwidth, minutes and latency; see Race
     sequence_ms: Positive  # every node's time for the forward and backward pass of one sequence
     update_ms: Positive  # every node's time for an optimizer step
-    timed: bool = True  # If false, the reported runs have no network either: only their length comes from the probes.
+    # If false, all times come from the probes, and the reported runs need neither the network nor an idle machine.
+    timed: bool = True
     set: str = ""  # configuration overrides for all variants
     picture: str | None = None  # path of the plot, relative to the plan
     lr: Annotated[list[Positive], Field(min_length=1)]
@@ -97,7 +98,26 @@ class PacedRace(Section):
     def final_trials(self, arm: Entrant, results: Results) -> list[Trial]:
         """Return the runs that are reported for a tuned variant."""
         best, _ = self._tune(arm, results)
-        return [self._full_run(arm, best, results, seed=seed, timed=self.timed) for seed in self.seeds]
+        trials = []
+        for seed in self.seeds:
+            on_network = self._full_run(arm, best, results, seed=seed, timed=True)
+            if self.timed or on_network in results:  # The network does not change the loss after a given step.
+                trials.append(on_network)
+            else:
+                trials.append(self._full_run(arm, best, results, seed=seed, timed=False))
+        return trials
+
+    def curve(self, result: Result) -> list[tuple[float, float]]:
+        """Return the minutes and losses of a reported run. A run without the network has only its last point."""
+        minutes = Race.parse(self.race).minutes
+        curve = result.get("curve", [(minutes, result["val_loss"])])
+        if self.timed:
+            return curve
+
+        n_steps = result.get("n_steps", 1)
+        interval = math.ceil(n_steps / _CURVE_POINTS)
+        steps = [*range(interval, n_steps, interval), n_steps][-len(curve) :]
+        return [(minutes * step / n_steps, loss) for step, (_, loss) in zip(steps, curve, strict=True)]
 
     def missing_trials(self, results: Results) -> list[Trial]:
         """Return the runs that the variants need next."""
