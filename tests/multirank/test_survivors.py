@@ -68,7 +68,8 @@ def continue_from(directory, suffixes):
         loss_before = loss_of(model, 0).item()
         train(model, sgd(model), range(4))
         distance_before = model.consensus_distance()
-        train(model, torch.optim.SGD(model.parameters(), lr=0), range(60 + model.step % 2))
+        n_steps = 200 if "int1" in name else 60  # Signs take long to move a lone outlier.
+        train(model, torch.optim.SGD(model.parameters(), lr=0), range(n_steps + model.step % 2))
         assert loss_of(model, 0).item() < loss_before, name
         distance = model.consensus_distance()
         assert distance <= distance_before / 4, (name, distance, distance_before)
