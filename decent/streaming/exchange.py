@@ -70,7 +70,7 @@ class _Transfer(NamedTuple):
 
 
 class _Result(NamedTuple):
-    """What an exchange has computed for a chunk. Each row is a group."""
+    """The outcome of an exchange for one chunk. Each row is a group."""
 
     chunk: Chunk
     error: Tensor  # the new e_i of the groups that this rank has sent

@@ -1,4 +1,4 @@
-"""What streaming DiLoCo decides without communication: fragments, their owners, and the outer optimizer's defaults.
+"""The pure parts of streaming DiLoCo: fragments, their owners, and the outer optimizer's defaults.
 
 A buffer consists of groups of 256 values, which share a scale. A fragment is a range of groups, and does not depend on
 the number of ranks. The ranks own the groups in turn, so a group keeps its owner when the number of fragments changes:
