@@ -6,7 +6,7 @@ Nothing here trains. Each variant goes through three stages, whose runs are a pu
 2. It is tuned on that many steps, without a network and a clock: first its `choices`, then the learning rate, then the
    warmup. Each search moves to the better neighbor in its list until none is better. It starts at the middle
    learning rate, and at the first choice and warmup.
-3. It is trained with fresh seeds on the emulated network. Only these runs are reported.
+3. It is trained with fresh seeds, on the emulated network unless `timed` is false. Only these runs are reported.
 
 scripts/lab/paced.py is the program of all these runs.
 """
@@ -148,6 +148,7 @@ class PacedRace(Section):
             "variant": arm.name,
             "loss (sd)" if spread else "loss": f"{mean(losses):.3f}{spread}",
             "steps": str(n_steps),
+            "ms/step": f"{1000 * step_s:.0f}",
             "seconds": f"{n_steps * step_s:.1f}",
             "pace missed": f"{mean(run.get('missed', math.nan) for run in timed_runs):.0%}",
             "behind at the end": f"{max(run.get('overrun', math.nan) for run in timed_runs):.1%}",

@@ -105,6 +105,19 @@ def test_tuning_uses_what_auto_chose_on_the_link(plan, runs):
     assert {(bool(trial.race), train.fragments) for trial, train in gossip} == {(True, "auto"), (False, 3)}
 
 
+def test_untimed_race_takes_its_times_from_the_probes(plan, runs):
+    plan.write_text(PLAN.replace("update_ms = 40", "update_ms = 40\ntimed = false"))
+    experiments.run_plan(plan)
+    assert {trial.race for trial, train in runs if train.seed != 1} == {""}
+
+    study = read_plan(plan)[0].paced_races["race"]
+    rows = study.table(experiments.read_results(plan.with_suffix(".jsonl")))
+    assert [(row["steps"], row["seconds"]) for row in rows] == [("30", "60.0"), ("300", "60.0"), ("300", "60.0")]
+
+    delayed_run = {"val_loss": 3, "n_steps": 4, "curve": [(1, 6), (2, 5), (7, 4), (9, 3)]}
+    assert study.curve(delayed_run) == [(0.25, 6), (0.5, 5), (0.75, 4), (1, 3)]
+
+
 def test_race_can_be_run_on_other_links(plan, runs, monkeypatch):
     monkeypatch.setattr(race, "PLANS", {"quickstart": plan})
     assert race.main(["1mbit,2mbit", "4"]) == 0
