@@ -36,7 +36,7 @@ together, in one line. [The method](method.md) explains the concepts behind the 
 In `log_dir`, `data_dir`, `checkpoint` and `init_from`, a leading `~` is expanded. An environment variable such as
 `$SCRATCH` is an error unless the shell expands it first.
 
-The tables below are generated from `config.py` by `python scripts/print_configuration.py`."""
+The tables below are generated from `config.py` by `python -m decent print_configuration`."""
 
 BOUND_SIGNS = {"minimum": "≥", "exclusiveMinimum": ">", "maximum": "≤", "exclusiveMaximum": "<"}
 LARGE_BOUNDS = {10**18: "10^18", 2**63: "2^63"}

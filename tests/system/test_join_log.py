@@ -1,4 +1,4 @@
-"""What three machines of a `decent join` run show, and when they evaluate, on emulated links."""
+"""The logs and evaluations of three machines in a `decent join` run, on emulated links."""
 
 import json
 import re
