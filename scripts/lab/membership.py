@@ -95,7 +95,7 @@ def _weekend() -> Iterator[_Run]:
 
 
 def _returns() -> Iterator[_Run]:
-    for n_missed in (5, 10, 20, 40):
+    for n_missed in (6, 10, 20, 40):  # A run stops five steps after a signal, so no stage can be shorter.
         yield from _with_return(f"{n_missed} missed, own state", n_missed, _Stage("abc", max_missed_steps=100))
         yield from _with_return(f"{n_missed} missed, model", n_missed, _Stage("abc", max_missed_steps=0))
 

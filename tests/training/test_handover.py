@@ -12,7 +12,7 @@ from decent.run.checkpoint.format import checkpoint_name
 from decent.run.checkpoint.handover import MAX_MISSED_STEPS, WARMUP_STEPS
 from tests.support.checkpoints import assert_equal, assert_means
 from tests.support.faults import CRASH, at_call, on_rank
-from tests.support.launcher import free_port
+from tests.support.launcher import ROOT, free_port
 
 pytestmark = [pytest.mark.fault, pytest.mark.linux]
 
@@ -67,7 +67,7 @@ class Friends:
         self.directory = directory
         self.overrides = (*SETTINGS.split(), *overrides)
 
-    def train(self, machines, *overrides, until, workers=1, first="", code=0):
+    def train(self, machines, *overrides, until, workers=1, first="", code=0, **options):
         """Train up to a step, and return how each rank started."""
         for owner in self.directory.glob("*/ours/owner.json"):
             os.utime(owner, (0, 0))
@@ -84,6 +84,7 @@ class Friends:
             first=f"{UNDER_JOIN}os.environ['MASTER_PORT'] = '{free_port()}'\n{first}",
             timeout_s=25,
             code=code,
+            **options,
         )
         return [Started(*torch.load(path)) for path in sorted(self.directory.glob("start*"))]
 
@@ -270,3 +271,25 @@ def test_streaming_sends_the_global_parameters_to_a_newcomer_and_nothing_after_a
     assert_received(c, z_by_name)
     assert_kept(a, *friends.saved("a", 14))
     assert max(a.bytes_per_parameter, b.bytes_per_parameter) < 0.3
+
+
+@pytest.mark.parametrize("file", ["worker-00001.pt", "index.json"])
+def test_damage_on_one_disk_does_not_set_the_same_members_back(friends, file):
+    (friends.directory / "b/ours/checkpoint" / checkpoint_name(4) / file).write_bytes(b"damaged")
+
+    started = friends.train("abc", until=5)
+    assert [rank.step for rank in started] == [4, 4, 4]
+    assert_kept(started[0], *friends.saved("a", 4))
+
+
+def test_newcomer_warms_up_in_an_earlier_training_loop(friends):
+    record_lr = """
+def step(optimizer, group, keep, original=optim.muon.Muon._step_):
+    if group["hidden"]:
+        print(f"lr={group['lr']}", file=sys.stderr)
+    original(optimizer, group, keep)
+optim.muon.Muon._step_ = step
+"""
+    friends.train("ad", until=5, first="import optim.muon" + record_lr, train_py=ROOT / "tests/files/cd65144/train.py")
+    learning_rates = [float(re.findall(r"^lr=(.*)", errors, re.MULTILINE)[-1]) for errors in friends.run.errors]
+    assert learning_rates == pytest.approx([1e-2, 1e-2 / WARMUP_STEPS])
