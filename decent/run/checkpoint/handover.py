@@ -24,7 +24,7 @@ from decent.run import Config
 from decent.run.checkpoint import storage
 from decent.run.checkpoint.format import CheckpointIndex, DamagedCheckpoint, Handover, Start, WorkerState
 
-MAX_MISSED_STEPS = 10  # A replica that is further behind would pull the others back by more than a warmup costs.
+MAX_MISSED_STEPS = 10  # A replica that is behind pulls the others back, by its weight times the steps it has missed.
 WARMUP_STEPS = 20  # of a fresh optimizer's learning rate
 
 # The entries of an exchange's state in which all ranks must agree.
