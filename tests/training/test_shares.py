@@ -18,7 +18,7 @@ from tests.support.run_dirs import WORLD
 SLOW_RANK_1 = """
 import os, time, model
 def forward(self, idx, targets=None, usual=model.GPT.forward):
-    time.sleep(5e-3 * len(idx) * (3 if os.environ['RANK'] == '1' else 1) * self.training)
+    time.sleep(15e-3 * len(idx) * (3 if os.environ['RANK'] == '1' else 1) * self.training)
     return usual(self, idx, targets)
 model.GPT.forward = forward
 """
