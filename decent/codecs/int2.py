@@ -55,7 +55,7 @@ class TwoBits:
         return torch.cat([packed, scales.view(torch.uint8)], dim=1)
 
     def decode(self, message: Tensor) -> Tensor:
-        """Return the quantized groups in float32. The products are exact, so all devices get the same bits."""
+        """Return the quantized groups in float32. The products are exact, so bitwise identical on all devices."""
         packed = message[:, :-SCALE_BYTES]
         levels = self._levels_of_byte.index_select(0, packed.int().view(-1)).view(packed.shape).view(torch.int8)
         scales = message[:, -SCALE_BYTES:].clone(memory_format=torch.contiguous_format).view(torch.bfloat16)

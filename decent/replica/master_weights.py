@@ -40,7 +40,10 @@ class MasterWeightsGuard:
         self._b = self._sample()
 
     def after_update(self) -> None:
-        a, b, c = self._a, self._b, self._sample()
+        a = self._a
+        b = self._b
+        c = self._sample()
+
         was_mixed = b != a
         self._sums += torch.stack([(c - a) * was_mixed, b - a]).abs().square().sum(1)
         self._a = c

@@ -6,7 +6,7 @@ Every rank owns a shard of the fragment, and averages it for all:
     2. all-gather    E   <- E + mean_i q_i;     d   = Q(E);      E   <- E - d          each owner sends its d to all
 
 Both go directly to each peer, so the data crosses the network twice, however many ranks there are. A ring would cross
-it once per rank. The fragment travels in chunks: the first are averaged while the last are still being sent.
+it once per rank. The fragment is sent in chunks: the first are averaged while the last are still being sent.
 
 The k ranks of an island hold the same parameters. Rank l of it sends only every k-th group, and only to rank l of the
 other islands, so an island's link carries what a single worker's would. It then passes its part of d on to its island.
@@ -259,7 +259,8 @@ class FragmentExchange:
 
     def _send_change(self, transfer: _Transfer) -> Tensor:
         """Start the all-to-all of q_i, and return the new e_i."""
-        chunk, message = transfer.chunk, transfer.message
+        chunk = transfer.chunk
+        message = transfer.message
         x = self._sent_groups(self.buffers, chunk)
         z = self._sent_groups(self._global_parameters, chunk)
         e = self._sent_groups(self.errors, chunk)

@@ -70,4 +70,6 @@ def default_outer_rates(n_workers: int, n_fragments: int) -> OuterRates:
 
     momentum = min(max(0.0, 0.15 * math.log2(n_fragments / 2.5)), _MAX_MOMENTUM)
     lr = min(n_workers, _MAX_TUNED_WORKERS) ** (1 / 8) * (1 - 0.3 * momentum)
-    return OuterRates(round(lr, 2), round(momentum, 2))  # All ranks need the same bits, whatever their math library.
+
+    # Rounding makes the values identical on all ranks, whatever their math library.
+    return OuterRates(round(lr, 2), round(momentum, 2))

@@ -103,7 +103,7 @@ class Stream:
         for chunk, d in self.exchange.finish():
             x_i, z, v = (chunk.of(buffers) for buffers in (self._buffers, self._global_parameters, self._velocities))
 
-            # z must get the same bits on any hardware. So each call rounds once: an `alpha` might fuse two operations.
+            # z must be bitwise identical on any hardware, so no call takes an `alpha`, which might fuse two roundings.
             if mu > 0:
                 v.mul_(mu).add_(d)
                 d.add_(v * mu)
