@@ -11,6 +11,7 @@ from torch import Tensor
 
 from decent.ranks.collectives import PIECE_BYTES, Hop, checksum, send_along_
 from decent.ranks.groups import CPU
+from decent.ranks.transfer_log import _log_transfer
 from decent.ranks.world import World
 
 
@@ -24,18 +25,35 @@ def resend_differing_(tensors: Sequence[Tensor], source: int) -> list[bool]:
     node_of_rank = world.find_nodes()
     checksums = world.all_gather([checksum([tensor]) for tensor in tensors])
 
+    transfers = []
     has_changed = []
     for tensor, by_rank in zip(tensors, zip(*checksums, strict=True), strict=True):
         hops = _plan_hops([number == by_rank[source] for number in by_rank], node_of_rank, source)
         has_changed.append(by_rank[world.rank] != by_rank[source])
-        if not hops:
-            continue
+        if hops:
+            transfers.append((tensor, hops))
 
+    if transfers:
+        _send_(transfers, world)
+    return has_changed
+
+
+def _send_(transfers: Sequence[tuple[Tensor, list[Hop]]], world: World) -> None:
+    """Send each tensor along its hops. One rank of each node logs the progress."""
+    report_progress = None
+    if world.local_rank == 0:
+        n_bytes = sum(tensor.nbytes * len(hops) for tensor, hops in transfers)
+        report_progress = _log_transfer("the fragments of the outer state that differ between workers", n_bytes)
+
+    n_sent = 0
+    for tensor, hops in transfers:
         on_host = tensor.to(CPU)
         for piece in on_host.view(torch.uint8).split(PIECE_BYTES):
             send_along_(hops, piece, world)
+            n_sent += len(piece) * len(hops)
+            if report_progress:
+                report_progress(n_sent)
         tensor.copy_(on_host)
-    return has_changed
 
 
 def _plan_hops(is_correct: Sequence[bool], node_of_rank: Sequence[int], source: int) -> list[Hop]:

@@ -168,8 +168,8 @@ class Stream:
     def _repair_(self, source: int, n_fragments: int) -> None:
         """Give all ranks the source's z and v, by resending the fragments that differ. A collective."""
         chunks = [chunk for fragment in range(n_fragments) for chunk in self.exchange.chunks_of(fragment, n_fragments)]
-        were_outdated = resend_differing_([chunk.of(self._global_parameters) for chunk in chunks], source)
-        resend_differing_([chunk.of(self._velocities) for chunk in chunks], source)
+        z_and_v = [chunk.of(buffers) for buffers in (self._global_parameters, self._velocities) for chunk in chunks]
+        were_outdated = resend_differing_(z_and_v, source)[: len(chunks)]
 
         # The newer z already contains what this rank had sent.
         for chunk, was_outdated in zip(chunks, were_outdated, strict=True):

@@ -1,6 +1,7 @@
 """Streaming DiLoCo in real gloo processes: against the dense simulation, and through restarts."""
 
 import copy
+import re
 from typing import NamedTuple
 from unittest.mock import patch
 
@@ -10,6 +11,7 @@ import torch.distributed as dist
 from torch import nn
 
 from decent import DiLoCo, World
+from decent.ranks import transfer_log
 from decent.ranks.collectives import are_equal
 from decent.simulate import simulate_streaming
 from decent.streaming import plan
@@ -199,6 +201,11 @@ def count_the_bytes():
     one_cycle(model)
     assert model.traffic.sent_bytes / SIZE == pytest.approx((1 / 2 + 1 / 2) * 2.0625 / 8)
 
+    # A single island sends nothing but its gradients, of which there are none here.
+    model = DiLoCo(nn.parallel.DistributedDataParallel(nn.Linear(SIZE, 1, bias=False)), streaming=True)
+    one_cycle(model)
+    assert model.traffic.sent_bytes == 0
+
 
 def save_after(steps):
     """Return a model, and its state after each of these steps."""
@@ -225,7 +232,10 @@ def repair_survivors_one_exchange_apart():
 
     # They were saved by more ranks, and so with more padding.
     padded = {**in_flight, "outer": [[nn.functional.pad(x, (0, 1024))] for (x,) in in_flight["outer"]]}
-    received = resume_with_other_members(model, parameters, padded)
+    with patch.object(transfer_log, "logger") as logger:
+        received = resume_with_other_members(model, parameters, padded)
+    if dist.get_rank() == 0:  # Two ranks get z and v, in four bytes each, for a quarter of the 2**18 parameters.
+        assert re.fullmatch(r"Sending .*: 1.05MB\nSent 1.05MB .*", "\n".join(c.args[0] for c in logger.info.mock_calls))
     assert received == pytest.approx(8 / FRAGMENTS if is_behind else 0, abs=0.05)
 
     state = model.in_flight()

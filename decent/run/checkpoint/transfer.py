@@ -1,23 +1,18 @@
-"""Sending the model to the ranks that lack it, in two bytes per parameter, and logging a long transfer's progress."""
+"""Sending the model to the ranks that lack it, in two bytes per parameter."""
 
-import math
 import socket
-import time
 from collections.abc import Callable, Mapping, Sequence
 
 import torch
-from loguru import logger
 from torch import Tensor, nn
-from tqdm import tqdm
 
 from decent.backend import InFlight
 from decent.ranks.collectives import PIECE_BYTES, checksum, plan_transfers, send_along_
+from decent.ranks.transfer_log import _log_transfer
 from decent.ranks.world import World
-from decent.replica.flat import ALIGNMENT
+from decent.replica.flat import _find_views
 from decent.run.checkpoint.format import Handover
 from decent.run.progress import announce
-
-_PROGRESS_INTERVAL_S = 10
 
 
 def send_model_(world: World, module: nn.Module, handover: Handover, in_flight: InFlight | None = None) -> None:
@@ -81,21 +76,7 @@ def share_initial_weights_(world: World, module: nn.Module) -> None:
 def log_transfer(what: str, n_bytes: int) -> Callable[[int], None]:
     """Log that a transfer begins. Return a function that takes the bytes sent so far, and logs them now and then."""
     announce(None)
-    size = tqdm.format_sizeof(n_bytes, "B")
-    logger.info(f"Sending {what}: {size}")
-    start_s = logged_s = time.monotonic()
-
-    def report_progress(n_sent: int) -> None:
-        nonlocal logged_s
-        now_s = time.monotonic()
-        if n_sent >= n_bytes:
-            logger.info(f"Sent {size} in {now_s - start_s:,.0f} s")
-        elif now_s > logged_s + _PROGRESS_INTERVAL_S:
-            logged_s = now_s
-            remaining_s = (now_s - start_s) * (n_bytes - n_sent) / n_sent
-            logger.info(f"Sent {n_sent / n_bytes:.0%} of {size}; about {remaining_s:,.0f} s remain")
-
-    return report_progress
+    return _log_transfer(what, n_bytes)
 
 
 def _saved_tensors(module: nn.Module) -> list[Tensor]:
@@ -114,14 +95,5 @@ def _find_global_parameters(tensors: Sequence[Tensor], in_flight: InFlight) -> M
     if "outer" not in in_flight:
         return {}
 
-    parameters = [tensor for tensor in tensors if tensor.requires_grad]
-    dtypes = sorted({p.dtype for p in parameters}, key=str)
     buffers, _ = in_flight["outer"]
-
-    global_values = {}
-    for dtype, buffer in zip(dtypes, buffers, strict=True):
-        offset = 0
-        for p in (p for p in parameters if p.dtype == dtype):
-            global_values[p] = buffer[offset:].as_strided(p.shape, p.stride())
-            offset += math.ceil(p.numel() / ALIGNMENT) * ALIGNMENT
-    return global_values
+    return _find_views([tensor for tensor in tensors if tensor.requires_grad], buffers)
