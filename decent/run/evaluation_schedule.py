@@ -17,7 +17,7 @@ from decent.run.reporting.run_log import RunLog
 
 _TIME_FRACTION = 0.05
 _TOLERANCE = 0.1  # Steps vary, so an evaluation may come earlier by this fraction of its interval.
-_MAX_INITIAL_TRANSFER_S = 60  # A resumed run does not begin with an evaluation that would send for longer.
+_SLOW_AVERAGING_S = 60  # An evaluation that sends for longer counts as slow.
 _FORWARD_FRACTION = 1 / 3  # of the time of a training step
 
 
@@ -33,17 +33,12 @@ class EvaluationSchedule:
         self._cfg = cfg
         self._log = log
         self._put_off_until: int | None = None
-
-        # The mean is a ring all-reduce in float32.
-        self._transfer_s = 0.0
-        if slowest is not None and not cfg.train.backend_facts.replicas_are_equal:
-            n_bytes = 4 * log.gpt.num_params(non_embedding=False)
-            self._transfer_s = 2 * (world.world_size - 1) / world.world_size * n_bytes / slowest.bytes_per_s
+        self._transfer_s = _estimate_averaging_s(world, cfg, log, slowest)
 
     @property
     def allows_initial_evaluation(self) -> bool:
         """Return whether new weights or new data may be evaluated before the first step of a resumed run."""
-        return self._transfer_s <= _MAX_INITIAL_TRANSFER_S
+        return self._transfer_s <= _SLOW_AVERAGING_S
 
     def is_due(self, step: int) -> bool:
         """Return whether to evaluate after this step. A collective at the steps at which one may be due."""
@@ -89,6 +84,14 @@ class EvaluationSchedule:
         at_most = self._cfg.log.eval_steps * batch_size
         setup = self._log.eval_setup
         return sum(int(setup.get(f"{split}_sequences", at_most)) for split in ("val", "train")) / batch_size
+
+
+def _estimate_averaging_s(world: World, cfg: Config, log: RunLog, slowest: Connection | None) -> float:
+    """Return how long it takes to average the model over all ranks, by a ring all-reduce in float32."""
+    if slowest is None or cfg.train.backend_facts.replicas_are_equal:
+        return 0.0
+    n_bytes = 4 * log.gpt.num_params(non_embedding=False)
+    return 2 * (world.world_size - 1) / world.world_size * n_bytes / slowest.bytes_per_s
 
 
 def plan_evaluations(world: World, cfg: Config, log: RunLog, slowest: Connection | None) -> EvaluationSchedule | None:

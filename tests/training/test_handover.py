@@ -294,6 +294,16 @@ def test_streaming_sends_the_global_parameters_to_a_newcomer_and_nothing_after_a
     assert max(a.bytes_per_parameter, b.bytes_per_parameter) < 0.3
 
 
+def test_streaming_machine_that_missed_a_join_gets_the_model_and_not_the_whole_outer_state(launcher, tmp_path):
+    streaming = ("train.backend=diloco", "train.streaming=true", "train.comm_dtype=auto", "train.fragments=8")
+    friends = Friends(launcher, tmp_path, *streaming)
+    friends.train("ab", until=10)
+    friends.train("ac", until=11)
+
+    _, b, _ = friends.train("abc", until=12)
+    assert 2 < b.bytes_per_parameter < 2.3
+
+
 @pytest.mark.parametrize("file", ["worker-00001.pt", "index.json"])
 def test_damage_on_one_disk_does_not_set_the_same_members_back(friends, file):
     (friends.directory / "b/ours/checkpoint" / checkpoint_name(4) / file).write_bytes(b"damaged")
@@ -301,6 +311,31 @@ def test_damage_on_one_disk_does_not_set_the_same_members_back(friends, file):
     started = friends.train("abc", until=5)
     assert [rank.step for rank in started] == [4, 4, 4]
     assert_kept(started[0], *friends.saved("a", 4))
+
+
+@pytest.mark.parametrize("averaging_s", [1, 1000])
+def test_slow_evaluation_follows_a_checkpoint_and_is_announced_to_the_agent(friends, averaging_s):
+    watch = f"""
+decent.run.job._estimate_averaging_s = lambda *_: {averaging_s}
+decent.run.job.plan_evaluations = lambda *_: None
+def distance(model, original=decent.DecentDP.consensus_distance):
+    print("note:", (machine / "notes/is_evaluating").exists(), file=sys.stderr)
+    return original(model)
+decent.DecentDP.consensus_distance = distance
+"""
+    friends.train("abc", "log.eval_interval=3", "log.checkpoint_interval=1000", until=8, first=watch)
+
+    is_slow = averaging_s > 1
+    assert bool(friends.saved("a", 6)) == is_slow
+    assert re.findall(r"note: (.*)", friends.run.errors[0]) == [str(is_slow)] * 2
+    assert ("takes about 17 min" in friends.run.errors[0]) == is_slow
+    assert not (friends.directory / "a/notes/is_evaluating").exists()
+
+
+def test_replaced_topology_is_logged(launcher, tmp_path):
+    friends = Friends(launcher, tmp_path, "train.topology=alternating-exp-ring")
+    friends.train("abc", until=3, env={"TORCHELASTIC_MAX_RESTARTS": "9"})
+    assert '"exp" replaces train.topology = "alternating-exp-ring"' in friends.run.errors[0]
 
 
 def test_newcomer_warms_up_in_an_earlier_training_loop(friends):
