@@ -5,7 +5,7 @@
     weekend     five machines through a leave, a kill, a crash of the first one and two returns, against no events
     returns     a machine that has missed some steps keeps its own state, or receives the model
     warmup      the length of a newcomer's warmup
-    finetuning  the codecs restart from zero, or a newcomer joins, while DistilGPT-2 is fine-tuned
+    finetuning  the codecs restart from zero, or a newcomer joins, while GPT-2 is fine-tuned
 
 Every machine is one worker of train.py with a directory of its own. This script takes the place of the agents: it
 starts the workers anew for each stage, which ends with a real signal. Finished runs are appended to
@@ -49,7 +49,7 @@ _MUON = (
 )
 _SMALL = f"docs/results/small.toml {_MUON}"
 _FINETUNING = (
-    "config/finetune.toml init_from=distilbert/distilgpt2 train.n_steps=16 train.global_batch_size=2 "
+    "config/finetune.toml train.n_steps=40 train.global_batch_size=2 "
     "train.context_length=32 train.lr_schedule.name=constant train.lr_schedule.warmup_steps=2 log.eval_steps=8"
 )
 
@@ -92,6 +92,8 @@ def _weekend() -> Iterator[_Run]:
             arguments = f"{_SMALL} {overrides} train.n_steps=400"
             yield _Run(method, "no events", seed, arguments, (_Stage("abcde"),))
             yield _Run(method, "events", seed, arguments, events)
+            if method.startswith("int1"):  # With the events, four machines train on average.
+                yield _Run(method, "no events, four machines", seed, arguments, (_Stage("abcd"),))
 
 
 def _returns() -> Iterator[_Run]:
