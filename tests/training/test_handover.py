@@ -8,11 +8,13 @@ from typing import NamedTuple
 import pytest
 import torch
 
+from decent.join.history import History
 from decent.run.checkpoint.format import checkpoint_name
 from decent.run.checkpoint.handover import MAX_MISSED_STEPS, WARMUP_STEPS
 from tests.support.checkpoints import assert_equal, assert_means
 from tests.support.faults import CRASH, at_call, on_rank
 from tests.support.launcher import ROOT, free_port
+from tests.support.samples import FILES, write_corpus
 
 pytestmark = [pytest.mark.fault, pytest.mark.linux]
 
@@ -336,6 +338,23 @@ def test_replaced_topology_is_logged(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, "train.topology=alternating-exp-ring")
     friends.train("abc", until=3, env={"TORCHELASTIC_MAX_RESTARTS": "9"})
     assert '"exp" replaces train.topology = "alternating-exp-ring"' in friends.run.errors[0]
+
+
+def test_machines_continue_from_the_disks_that_b895d76_left(launcher, tmp_path):
+    shutil.copytree(FILES / "b895d76", tmp_path, dirs_exist_ok=True)
+    write_corpus(tmp_path / "data")
+    history = History(tmp_path / "a/ours")
+    assert (list(history.members.values()), list(history.rollbacks.values())) == (["c (10.77.0.3)"], [4])
+
+    sizes = "model.n_embd=8 model.vocab_size=32 train.context_length=8".split()
+    friends = Friends(launcher, tmp_path, f"data_dir={tmp_path}/data", *sizes)
+    saved = [friends.saved(machine, 8, emergency=True) for machine in "ac"]
+    for started, [state] in zip(friends.train("ac", until=9), saved, strict=True):
+        assert started.step == 8
+        assert_kept(started, state)
+
+    [path] = tmp_path.glob("c/ours/checkpoint/step-*09/worker-*.pt")
+    assert torch.load(path)["parts"]["optimizer"]["param_groups"][1]["lr"] == pytest.approx(1e-2 * 5 / WARMUP_STEPS)
 
 
 def test_newcomer_warms_up_in_an_earlier_training_loop(friends):
