@@ -79,7 +79,10 @@ class _Result(NamedTuple):
 
 
 class _Unquantized:
-    """The codec of a single worker or island, whose changes never cross the network."""
+    """The codec of a single worker or island, whose changes never cross the network.
+
+    The ranks of a single island still share their parts: after the other islands have left, their e_i differ.
+    """
 
     def encode(self, groups: Tensor) -> Tensor:
         return groups.float()
@@ -104,17 +107,14 @@ class FragmentExchange:
     def __init__(self, device: torch.device, island_size: int, timeout_s: float | None) -> None:
         self._device = device
         self._via = transport_device(device)
+        self._rank = dist.get_rank()
+        self._world_size = dist.get_world_size()
+        self._island_size = island_size
 
-        # The ranks of the only island have nothing to tell each other, so each acts as if it were alone.
-        has_peers = island_size < dist.get_world_size()
-        self._rank = dist.get_rank() if has_peers else 0
-        self._world_size = dist.get_world_size() if has_peers else 1
-        self._island_size = island_size if has_peers else 1
-
-        position = self._rank % self._island_size
-        self._island = range(self._rank - position, self._rank - position + self._island_size)
-        self._counterparts = range(position, self._world_size, self._island_size)  # one in each island
-        self._codec = TwoBits(device) if has_peers else _Unquantized()
+        first_of_island = self._rank - self._rank % island_size
+        self._island = range(first_of_island, first_of_island + island_size)
+        self._counterparts = range(self._rank % island_size, self._world_size, island_size)  # one in each island
+        self._codec = TwoBits(device) if len(self._counterparts) > 1 else _Unquantized()
 
         self.topology = build_topology("complete", self._world_size, 1)  # For the tuner: all wait for each other.
         self.traffic = Traffic()
@@ -141,7 +141,7 @@ class FragmentExchange:
     def weigh(self, weights: Sequence[float]) -> None:
         """Set how much each rank counts in the mean."""
         by_rank = torch.tensor(weights, dtype=torch.float32, device="cpu")
-        by_island = by_rank.view(self.n_workers, -1).sum(1) / by_rank.sum()
+        by_island = by_rank.view(-1, self._island_size).sum(1) / by_rank.sum()
         self._weights = by_island.to(self._device, non_blocking=self._device.type == "cuda")
 
     @property

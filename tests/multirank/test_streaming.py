@@ -201,11 +201,6 @@ def count_the_bytes():
     one_cycle(model)
     assert model.traffic.sent_bytes / SIZE == pytest.approx((1 / 2 + 1 / 2) * 2.0625 / 8)
 
-    # A single island sends nothing but its gradients, of which there are none here.
-    model = DiLoCo(nn.parallel.DistributedDataParallel(nn.Linear(SIZE, 1, bias=False)), streaming=True)
-    one_cycle(model)
-    assert model.traffic.sent_bytes == 0
-
 
 def save_after(steps):
     """Return a model, and its state after each of these steps."""

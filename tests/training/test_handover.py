@@ -252,6 +252,10 @@ decent.DiLoCo.resume_exchange = resume
         assert errors.any()
         assert torch.equal(found, errors[: len(found)])
 
+    # Both buffers have gone into the global parameters of both ranks.
+    paths = (tmp_path / "a/ours/checkpoint" / checkpoint_name(5)).glob("worker-*.pt")
+    assert_equal(*(torch.load(path)["in_flight"]["outer"] for path in paths))
+
 
 def test_initial_weights_that_differ_are_sent_in_bfloat16(launcher, tmp_path):
     other_build = """
