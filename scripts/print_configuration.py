@@ -1,6 +1,6 @@
 """Print docs/configuration.md, the reference of every key in config.py.
 
-Run this after changing a key: python scripts/print_configuration.py >docs/configuration.md
+Run this after changing a key: python -m decent print_configuration >docs/configuration.md
 """
 
 import json
@@ -18,7 +18,7 @@ HEAD = """# Configuration
 
 A run is configured by a TOML file, followed by any number of `key=value` overrides:
 
-    python train.py config/quickstart.toml train.n_steps=100 train.lr_schedule.lr=1e-3
+    python -m decent train config/quickstart.toml train.n_steps=100 train.lr_schedule.lr=1e-3
 
 The configuration is validated before training starts. Unknown keys, invalid values and conflicting keys are reported
 together, in one line. [The method](method.md) explains the concepts behind the `[train]` keys.
