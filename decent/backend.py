@@ -12,7 +12,10 @@ CodecState = dict[str, list[Tensor]]
 
 
 class InFlight(TypedDict, total=False):
-    """The state that a backend needs, besides the parameters, to resume bitwise. Checkpoints store these keys."""
+    """The state that a backend needs, besides the parameters, to resume bitwise. Checkpoints store these keys.
+
+    They belong to the backends. A checkpoint only sets `step`, and reads `is_per_rank`.
+    """
 
     step: int
     frozen: list[str]  # the parameters that are not exchanged; without this key, all are
@@ -25,8 +28,16 @@ class InFlight(TypedDict, total=False):
     outer_step: int  # Streaming: the step at which `outer` was saved. A run may go on from another one.
     errors: list[Tensor]  # Streaming: the changes that this worker has yet to send.
     owner_errors: list[Tensor]  # Streaming: the same for the mean of the shard that this rank owns.
-    members_changed: bool  # never stored: the other keys were saved by other ranks than there are now
-    has_newcomers: bool  # with members_changed: some rank did not train with the others just before
+
+    # These are never stored. rejoin() adds them for resume_exchange(): see decent/replica/rejoining.py.
+    members_changed: bool  # The other keys were saved by other ranks than there are now.
+    has_newcomers: bool  # Some rank did not train with the others just before.
+    newest_rank: int  # the rank whose saved state has come furthest
+
+
+def nothing_in_flight(step: int) -> InFlight:
+    """Return the state with which a backend begins anew at a step, from parameters that are the same on all ranks."""
+    return {"step": step, "gossip_every": None}
 
 
 @dataclass
@@ -50,7 +61,8 @@ class Backend(Protocol):
         model.exchange()
 
     mix, exchange, averaged, consensus_distance, weigh and resume_exchange are collectives. A backend may also have
-    an attribute `traffic` of type Traffic, which the log then reports.
+    an attribute `traffic` of type Traffic, which the log then reports, as it does `fragments`. For `decent join`, it
+    may implement Rejoinable of decent/replica/rejoining.py.
     """
 
     module: nn.Module

@@ -35,3 +35,4 @@ PER_NODE_KEYS = (
 STALL = timedelta(hours=1)
 UNFINISHED = ".*.tmp"
 flag_sockets: set[int] = set()
+slowest = None

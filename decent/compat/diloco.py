@@ -1,4 +1,4 @@
-"""The attributes that DiLoCo inherited while it was a subclass of DecentDP."""
+"""The attributes that DiLoCo inherited while it was a subclass of DecentDP, and those that its subclasses have used."""
 
 from decent.diloco import DiLoCo
 from decent.ranks.world import World
@@ -19,3 +19,5 @@ def _complete_topology(self: DiLoCo) -> Topology:
 
 topology = property(_complete_topology)
 gossip_every = property(lambda model: model.every)
+global_parameters = property(lambda model: model._outer.z)
+velocities = property(lambda model: model._outer.v)

@@ -8,9 +8,9 @@ from torch import Tensor
 
 from decent.codecs.int1 import Signs, as_reference
 from decent.gossip.exchange import MIN_CHUNK_NUMEL, Exchange
-from decent.gossip.host_memory import download
 from decent.ranks.groups import CPU, transport_device
 from decent.topology import SIGN_GROUP, plan_group
+from decent.transport.host_memory import download
 
 _SAMPLE_NUMEL = 2**22
 _REPEATS = 3  # The first one also allocates, and waits for a GPU's earlier work. The fastest counts.

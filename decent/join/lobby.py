@@ -146,7 +146,7 @@ class Lobby:
             self._entries = {key: entry for key, entry in self._entries.items() if not entry.is_admitted}
             self._waiting_since_s = None
 
-    def _forget_absent(self) -> list[str]:
+    def forget_absent(self) -> list[str]:
         """Stop waiting for the machines that have not returned, and return their names."""
         with self._lock:
             names = sorted(self._returning.values())

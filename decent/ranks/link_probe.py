@@ -13,12 +13,12 @@ import os
 import time
 from collections.abc import Sequence
 from functools import partial
-from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
 from torch import Tensor
 
+from decent.ranks.connection import Connection
 from decent.ranks.groups import CPU, ensure_cpu_group
 from decent.ranks.waiting import as_network_error, run_interruptibly
 from decent.ranks.world import World
@@ -35,19 +35,6 @@ _MIN_SECOND_HALF = 1 / 8
 
 # While TCP doubles its speed in every round trip, the second half takes fewer round trips than this, on any link.
 _MIN_ROUND_TRIPS = 2.5
-
-
-class Connection(NamedTuple):
-    """The path between two nodes."""
-
-    bytes_per_s: float  # in the slower direction
-    round_trip_s: float
-    is_lower_bound: bool = False  # The probe was too short to fill the link.
-
-
-# The lowest bandwidth and the longest round trip between this process's peers, if the run has measured them.
-# "auto" then needs no probe of its own.
-slowest: Connection | None = None
 
 
 def measure_connections(world: World, ranks: Sequence[int], n_parameters: int) -> dict[tuple[int, int], Connection]:

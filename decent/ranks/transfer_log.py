@@ -9,7 +9,7 @@ from tqdm import tqdm
 _PROGRESS_INTERVAL_S = 10
 
 
-def _log_transfer(what: str, n_bytes: int) -> Callable[[int], None]:
+def log_transfer(what: str, n_bytes: int) -> Callable[[int], None]:
     """Log that a transfer begins. Return a function that takes the bytes sent so far, and logs them now and then."""
     size = tqdm.format_sizeof(n_bytes, "B")
     logger.info(f"Sending {what}: {size}")

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from torch import Tensor
 from torch.optim import Optimizer
 
-from decent.replica.guards import warn_on_rank_0
+from decent.ranks.world import warn_on_rank_0
 from decent.replica.master_weights import MasterWeightsGuard
 
 _Hook = Callable[[Optimizer], None]

@@ -15,8 +15,8 @@ import torch
 from torch import Tensor
 from torch.optim import Optimizer
 
+from decent.ranks.world import warn_on_rank_0
 from decent.replica.flat import SAMPLE_NUMEL
-from decent.replica.guards import warn_on_rank_0
 
 _MAX_RESIDUAL = 0.2  # of |c - a|^2 / |b - a|^2, below which the exchange counts as undone
 _FIRST_CHECK = 8  # A check waits for the GPU, so it happens only after 8, 16, 32, ... updates.

@@ -11,7 +11,7 @@ from torch import nn
 from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
-from decent.replica.guards import warn_on_rank_0
+from decent.ranks.world import warn_on_rank_0
 
 _INSIDE_DDP = (
     "the model runs inside DistributedDataParallel, so every step still all-reduces the gradients. accelerate, Trainer "

@@ -1,4 +1,4 @@
-"""The pure parts of streaming DiLoCo: fragments, their owners, and the outer optimizer's defaults.
+"""The pure parts of streaming DiLoCo: fragments, and their owners.
 
 A buffer consists of groups of 256 values, which share a scale. A fragment is a range of groups, and does not depend on
 the number of ranks. The ranks own the groups in turn, so a group keeps its owner when the number of fragments changes:
@@ -17,8 +17,6 @@ from torch import Tensor
 from decent.codecs.facts import INT2_GROUP
 
 _MIN_CHUNK_GROUPS = 2**11  # Every message has a fixed cost.
-_MAX_TUNED_WORKERS = 16
-_MAX_MOMENTUM = 0.4
 
 
 class Chunk(NamedTuple):
@@ -27,18 +25,18 @@ class Chunk(NamedTuple):
     buffer_index: int
     groups: range
 
+    @property
+    def span(self) -> slice:
+        """Its values within the buffer."""
+        return slice(self.groups.start * INT2_GROUP, self.groups.stop * INT2_GROUP)
+
     def of(self, buffers: Sequence[Tensor]) -> Tensor:
         """Return a view of its values in flat buffers."""
-        return buffers[self.buffer_index][self.groups.start * INT2_GROUP : self.groups.stop * INT2_GROUP]
+        return buffers[self.buffer_index][self.span]
 
     def rows_of(self, rank: int, n_ranks: int) -> slice:
         """Return which of its groups fall to a rank, if n_ranks ranks take the buffer's groups in turn."""
         return slice((rank - self.groups.start) % n_ranks, None, n_ranks)
-
-
-class OuterRates(NamedTuple):
-    lr: float
-    momentum: float
 
 
 def split_fragment(sizes: Sequence[int], fragment: int, n_fragments: int, *, max_chunks: int) -> list[Chunk]:
@@ -56,20 +54,3 @@ def split_fragment(sizes: Sequence[int], fragment: int, n_fragments: int, *, max
         chunk_size = max(_MIN_CHUNK_GROUPS, math.ceil(len(groups) / max_chunks))
         chunks += [Chunk(buffer_index, groups[i : i + chunk_size]) for i in range(0, len(groups), chunk_size)]
     return chunks
-
-
-def default_outer_rates(n_workers: int, n_fragments: int) -> OuterRates:
-    """Return the outer learning rate and momentum for streaming. An island counts as one worker.
-
-    The mean of many noisy changes is shorter than each of them, so the rate grows with the workers. The inner
-    optimizer's momentum already spans a few steps, so outer momentum pays only with more fragments than that.
-    The constants were fitted on a small GPT, for 2 to 16 workers and 1 to 40 fragments.
-    """
-    if n_workers == 1:
-        return OuterRates(lr=1.0, momentum=0.0)  # The inner optimizer trains alone.
-
-    momentum = min(max(0.0, 0.15 * math.log2(n_fragments / 2.5)), _MAX_MOMENTUM)
-    lr = min(n_workers, _MAX_TUNED_WORKERS) ** (1 / 8) * (1 - 0.3 * momentum)
-
-    # Rounding makes the values identical on all ranks, whatever their math library.
-    return OuterRates(round(lr, 2), round(momentum, 2))

@@ -14,13 +14,14 @@ from torch import nn
 
 from decent import DecentDP, World
 from decent.codecs.base import INT1
-from decent.gossip import autotune, link_speed
+from decent.gossip import autotune
 from decent.gossip.exchange import Exchange
 from decent.ranks import link_probe
 from decent.ranks.launch import JOIN_VARIABLE, Note, Notes
 from decent.ranks.link_probe import Connection
 from decent.run.reporting import members
 from decent.run.reporting.members import Members
+from decent.transport import link_speed
 from tests.multirank.test_resumed_exchange import train
 from tests.multirank.workers import bytes_received, in_workers
 
@@ -112,13 +113,14 @@ def test_no_link_is_blamed_if_the_probe_ends_before_it_is_full():
 def test_auto_chooses_from_a_measured_link_without_a_probe_of_its_own():
     """Compute takes 1 s, of which a latency of 0.15 s leaves 0.75 s. The model has 2^16 bytes in int8."""
     for all_int8_s, expected in ((2, ("torch.int8", 3)), (30, (str(INT1), 6))):
+        connection = Connection(2**16 / all_int8_s, round_trip_s=0.1)
         with (
-            patch.object(link_probe, "slowest", Connection(2**16 / all_int8_s, round_trip_s=0.1)),
             patch.object(link_speed.Pace, "_stop", lambda pace: pace.cancel() or 1.0),
             patch.object(autotune, "time_int1", return_value=0.0),
         ):
             with patch.object(Exchange, "start", side_effect=AssertionError("it probes")):
-                model = DecentDP(nn.Linear(256, 256, bias=False), "exp", comm_dtype="auto", fragments="auto")
+                module = nn.Linear(256, 256, bias=False)
+                model = DecentDP(module, "exp", comm_dtype="auto", fragments="auto", connection=connection)
             train(model, 2)
         assert (str(model.comm_dtype), model.fragments) == expected
 

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from decent import DecentDP, World
-from decent.gossip.link_speed import Pace
+from decent.transport.link_speed import Pace
 from optim import Muon
 from tests.multirank.workers import in_workers
 

@@ -8,7 +8,7 @@ from torch import nn
 
 from decent import DecentDP, World
 from decent.codecs.base import INT1
-from decent.gossip.autotune import AutoTuner
+from decent.gossip.autotune import CodecChooser
 from decent.run.checkpoint import transfer
 from decent.run.checkpoint.format import Handover
 from tests.multirank.workers import in_workers
@@ -40,10 +40,10 @@ def test_only_trainable_parameters_are_rounded_and_only_receivers_change():
     torch.testing.assert_close(module.state_dict(), expected.state_dict(), rtol=0, atol=0)
 
 
-def choose_int1(tuner, moments, choose=AutoTuner.choose):
+def choose_int1(chooser, pace, choose=CodecChooser.choose):
     """Make "auto" switch from int8, with which it begins, to int1."""
-    choose(tuner, moments)
-    return INT1, 1
+    _, choice = choose(chooser, pace)
+    return INT1, choice._replace(fragments=1)
 
 
 @in_workers(3)
@@ -61,7 +61,7 @@ def test_replicas_far_apart_reach_their_weighted_mean_with_every_codec():
         model.resume_exchange({"step": 7, "gossip_every": None, "members_changed": True, "has_newcomers": True})
         model.weigh(shares)
 
-        with patch.object(AutoTuner, "choose", choose_int1):
+        with patch.object(CodecChooser, "choose", choose_int1):
             for _ in range(60):
                 model.mix()
                 model.exchange()

@@ -175,10 +175,10 @@ def test_state_of_the_same_step_is_not_kept_if_it_was_trained_apart(friends):
 def test_survivors_of_a_crash_keep_their_states_of_different_steps_and_the_codec(friends):
     auto = ("train.comm_dtype=auto", "train.fragments=auto")
     choose = """
-def choose(tuner, moments, original=decent.gossip.autotune.AutoTuner.choose):
+def choose(tuner, moments, original=decent.gossip.autotune.CodecChooser.choose):
     original(tuner, moments)
     return decent.codecs.base.INT1, 3
-decent.gossip.autotune.AutoTuner.choose = choose
+decent.gossip.autotune.CodecChooser.choose = choose
 """
     for config in friends.directory.glob("*/ours/config.toml"):
         config.write_text(config.read_text().replace('"int8"', '"auto"'))

@@ -8,9 +8,9 @@ from torch import Tensor, nn
 
 from decent.backend import InFlight
 from decent.ranks.collectives import PIECE_BYTES, checksum, plan_transfers, send_along_
-from decent.ranks.transfer_log import _log_transfer
+from decent.ranks.transfer_log import log_transfer as _log_transfer
 from decent.ranks.world import World
-from decent.replica.flat import _find_views
+from decent.replica.flat import find_views
 from decent.run.checkpoint.format import Handover
 from decent.run.progress import announce
 
@@ -96,4 +96,4 @@ def _find_global_parameters(tensors: Sequence[Tensor], in_flight: InFlight) -> M
         return {}
 
     buffers, _ = in_flight["outer"]
-    return _find_views([tensor for tensor in tensors if tensor.requires_grad], buffers)
+    return find_views([tensor for tensor in tensors if tensor.requires_grad], buffers)

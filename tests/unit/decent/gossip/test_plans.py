@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent import build_topology
-from decent.gossip.channel import list_collectives
 from decent.topology import BLOCK, Group, choose_part, plan_group
+from decent.transport.channel import list_collectives
 
 
 def test_groups_say_who_sends_to_whom():

@@ -4,7 +4,8 @@ from itertools import product
 
 import pytest
 
-from decent.streaming.plan import default_outer_rates, split_fragment
+from decent.outer.rates import default_outer_rates
+from decent.streaming.plan import split_fragment
 
 
 @pytest.mark.parametrize("n_fragments", [1, 3, 1000])

@@ -25,13 +25,12 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from decent.backend import Traffic
-from decent.gossip.background import Instant
-from decent.gossip.exchange import Timing
-from decent.ranks import link_probe
+from decent.ranks.connection import Connection
 from decent.ranks.groups import CPU, close_at_end, new_group, transport_device
 from decent.ranks.waiting import wait_for_work
 from decent.ranks.world import World
 from decent.topology import Topology
+from decent.transport.background import Instant
 
 MAX_FRAGMENTS = 2**10
 
@@ -50,6 +49,13 @@ _RETRY_WINDOWS = 64  # It is not repeated for this many.
 
 Times = list[tuple[float, float]]  # increasing fractions of the parameters, each with the seconds to exchange it
 FractionSent = Callable[[int], float]  # a step's bytes for a given k, momentum included, over those of all parameters
+
+
+class Timing(NamedTuple):
+    """The two phases of an exchange on one rank, in seconds."""
+
+    handshake_s: float  # the latency, and any time until the peers started their exchange
+    transfer_s: float  # all the rest, which grows with the fragment: the copies, the codec and the bytes
 
 
 class TimedExchange(Protocol):
@@ -108,17 +114,20 @@ class Sent(NamedTuple):
 class Pace:
     """Makes the first choice. It measures the link when it is created, and later one step's compute, all collectively.
 
+    Args:
+        connection: the slowest one between the nodes, if the run has measured it. It takes the place of a probe.
+
     Attributes:
         has_probed: whether it has started exchanges. Their results are discarded, but a codec may remember them.
     """
 
-    def __init__(self, exchange: TimedExchange, period: int) -> None:
+    def __init__(self, exchange: TimedExchange, period: int, connection: Connection | None = None) -> None:
         self._world = replace(World.from_env(), device=exchange.buffers[0].device)
         self.began_s: float | None = None
         self.compute_s = math.nan
 
-        # The connections were measured through gloo. NCCL may use another network.
-        connection = link_probe.slowest if transport_device(self._world.device) == CPU else None
+        if transport_device(self._world.device) != CPU:
+            connection = None  # It was measured through gloo, and NCCL may use another network.
         self.has_probed = connection is None
         self._times = self._probe(exchange, period) if connection is None else _predict_times(exchange, connection)
 
@@ -268,7 +277,7 @@ class LinkTracker:
 # The decisions, which need no other rank.
 
 
-def _predict_times(exchange: TimedExchange, connection: link_probe.Connection) -> Times:
+def _predict_times(exchange: TimedExchange, connection: Connection) -> Times:
     """Return how long it takes to exchange nothing, and everything, over a connection."""
     latency_s = connection.round_trip_s * (1.5 if exchange.has_two_phases else 1)
     return [(0.0, latency_s), (1.0, latency_s + exchange.total_bytes / connection.bytes_per_s)]
@@ -356,7 +365,7 @@ def follow_link(gossip_every: int, link: Link, compute_s: float, fraction_sent: 
     return max(best, math.ceil(gossip_every / MAX_SPEEDUP))
 
 
-class _Follower:
+class Follower:
     """Applies follow_link() to one window after another, and remembers a fall of k that has failed.
 
     A traffic shaper lets short bursts pass at full speed, so small fragments make its link look faster than it is. Only

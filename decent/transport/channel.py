@@ -1,4 +1,4 @@
-"""The messages and collectives of a gossip exchange, arranged so that it waits for as few round trips as possible.
+"""The messages and collectives of an exchange, arranged so that it waits for as few round trips as possible.
 
 A Channel owns one rank's process groups. Through it, the ranks of a pair send each other a Handshake and then one Swap
 per chunk, while a Pipeline limits how many are in flight.
@@ -26,10 +26,10 @@ import torch.distributed as dist
 from torch import Tensor
 
 from decent.backend import Traffic
-from decent.gossip.background import Instant
 from decent.ranks.groups import new_group
 from decent.ranks.waiting import as_network_error
 from decent.topology import Group, Topology, plan_group
+from decent.transport.background import Instant
 
 
 class Swap:

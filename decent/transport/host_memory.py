@@ -14,9 +14,9 @@ from concurrent import futures
 import torch
 from torch import Tensor
 
-from decent.gossip.background import Background, CudaStream, Thread
 from decent.ranks.groups import transport_device
 from decent.ranks.waiting import wait_until
+from decent.transport.background import Background, CudaStream, Thread
 
 _POLL_INTERVAL_S = 1e-3  # Every poll takes the GIL from the codec.
 

@@ -1,0 +1,92 @@
+"""Checking DecentDP's arguments."""
+
+from typing import Literal, NamedTuple
+
+import torch
+import torch.distributed as dist
+
+from decent.codecs.base import INT1, parse_comm_dtype
+from decent.codecs.factory import require_sendable
+from decent.gossip.autotune import Setting, first_codec
+from decent.ranks.world import World
+from decent.replica.wrapping import parse_count, require_valid_shares
+from decent.topology import Topology, build_topology, make_symmetric
+
+
+class Arguments(NamedTuple):
+    """What the user has asked for, in its canonical form."""
+
+    topology: Topology
+    requested: Setting
+    seed: int
+
+    @property
+    def first_codec(self) -> torch.dtype | None:
+        return first_codec(self.requested.comm_dtype, self.topology)
+
+    def topology_for(self, comm_dtype: torch.dtype | None) -> Topology:
+        """Return the topology as a codec can use it: int1 needs pairs."""
+        return make_symmetric(self.topology) if comm_dtype == INT1 else self.topology
+
+    def common_settings(self) -> dict[str, object]:
+        """Return the values that must be the same on all ranks, by name."""
+        return {
+            "topology": self.topology_for(self.first_codec).name,
+            "comm_dtype": str(self.requested.comm_dtype),
+            "fragments": self.requested.gossip_every,
+            "island_size": self.topology.island_size,
+            "seed": self.seed,
+        }
+
+
+def parse_arguments(
+    *,
+    topology: str | None,
+    local_world_size: int | None,
+    comm_dtype: torch.dtype | str | None,
+    fragments: object,
+    gossip_every: object,
+    island_size: int,
+    shares: tuple[int, ...],
+    seed: int,
+) -> Arguments:
+    """Return DecentDP's arguments, or raise a TypeError or a ValueError. A collective."""
+    if not isinstance(topology, str | None):
+        raise TypeError(f"topology = {topology!r} must be a name: unlike DDP, DecentDP takes no device_ids")
+    if local_world_size is not None:
+        local_world_size = parse_count("local_world_size", local_world_size)
+    n_fragments = _parse_fragments(fragments, gossip_every)
+    island_size = parse_count("island_size", island_size)
+    require_valid_shares(shares, dist.get_world_size())
+    requested = Setting(parse_comm_dtype(comm_dtype), n_fragments)
+
+    if local_world_size is None:
+        local_world_size = _common_node_size(World.from_env())
+    try:
+        built = build_topology(topology, dist.get_world_size(), local_world_size, island_size, tuple(shares), seed)
+    except ValueError as error:  # It names a key of the TOML files, which is an argument here.
+        raise ValueError(str(error).removeprefix("train.")) from None
+
+    args = Arguments(built, requested, seed)
+    require_sendable(args.topology_for(args.first_codec), args.first_codec)
+    return args
+
+
+def weights_of(topology: Topology) -> list[float]:
+    """Return how much each rank counts in the mean that a topology preserves."""
+    return [topology.weight_of(rank) for rank in range(topology.world_size)]
+
+
+def _parse_fragments(fragments: object, gossip_every: object) -> int | Literal["auto"]:
+    """Return the number of fragments, under whichever of its two names it was passed."""
+    if fragments is not None and gossip_every not in (1, fragments):
+        raise ValueError(f"gossip_every = {gossip_every!r} is the former name of fragments = {fragments!r}: remove it")
+
+    name, value = ("gossip_every", gossip_every) if fragments is None else ("fragments", fragments)
+    return "auto" if value == "auto" else parse_count(name, value)
+
+
+def _common_node_size(world: World) -> int:
+    """Return the number of ranks per node. If the nodes differ, each rank counts as a node. A collective."""
+    node_sizes = set(world.all_gather(world.local_world_size))
+    return node_sizes.pop() if len(node_sizes) == 1 else 1

@@ -1,0 +1,174 @@
+"""Starting an exchange in every step, in a fixed number of fragments or in as many as fragments = "auto" chooses.
+
+The first choice needs the time of a step's compute alone. The first step may compile, so the second is timed:
+
+    training     compute | update | timed compute | choose, wait | update | compute  | update | ...
+    background                                    └── exchange ──┘        └ exchange ┘
+
+From then on the real exchanges are timed, and the number follows the link. link_speed.py has the measurements.
+"""
+
+from collections.abc import Callable
+from typing import Literal, NamedTuple, Protocol
+
+from loguru import logger
+
+from decent.ranks.connection import Connection
+from decent.ranks.world import World
+from decent.transport.background import Instant
+from decent.transport.link_speed import Follower, FractionSent, Link, LinkTracker, Pace, Sent, TimedExchange
+
+MANY_FRAGMENTS = 50  # With more, a parameter is averaged so rarely that the workers drift far apart.
+LOGGED_CHANGE = 1.5  # Changes of the number of fragments by a smaller factor would clutter the log.
+
+
+class TunedExchange(TimedExchange, Protocol):
+    """An exchange that a Tuner can drive."""
+
+    def send(self, step: int, fragments: int, *, repeats: bool) -> Sent:
+        """Start all that is sent after a step. `repeats` means that a checkpoint had this exchange in flight."""
+        ...
+
+    def fraction_sent(self, fragments: int) -> float:
+        """Return the bytes of a step with this many fragments, as a fraction of total_bytes."""
+        ...
+
+    def wait(self, backward_ended: Instant | None = None) -> float: ...
+
+
+class Choice(NamedTuple):
+    """The first number of fragments, and the link that it suits."""
+
+    fragments: int
+    link: Link
+
+
+class Tuner:
+    """Drives an exchange: call start() after every update, and end_compute() before the next. All are collectives.
+
+    Args:
+        chooses_codec: whether to time a step even with a fixed number of fragments.
+        connection: the slowest one between the nodes, if it has been measured. Otherwise "auto" probes the link.
+
+    Attributes:
+        fragments: the current number, or None while the first choice is being measured.
+        pace: makes the first choice. It is None if there is nothing to choose.
+        other_remedy: the end of the warning about a link that is too thin.
+    """
+
+    def __init__(
+        self,
+        exchange: TunedExchange,
+        fragments: int | Literal["auto"],
+        timeout_s: float | None,
+        *,
+        chooses_codec: bool = False,
+        connection: Connection | None = None,
+    ) -> None:
+        self._exchange = exchange
+        self._fixed_fragments = None if fragments == "auto" else fragments
+        self._follower = Follower()
+        self._logs = World.from_env().rank == 0
+        self._logged_fragments = 1
+        self.other_remedy = ""
+
+        self.pace: Pace | None = None
+        if fragments == "auto" or chooses_codec:
+            self.pace = Pace(exchange, exchange.topology.period, connection)
+        self.fragments = self._fixed_fragments if self.pace is None else None
+
+        self._tracker: LinkTracker | None = None
+        if fragments == "auto" and exchange.topology.has_peers:
+            self._tracker = LinkTracker(exchange, timeout_s)
+
+    def start(self, step: int, *, repeats: bool = False) -> None:
+        """Start the exchange that follows step number `step`. Before the first choice, time the next step instead."""
+        if self.fragments is None:
+            assert self.pace is not None
+            self.pace.begin()
+            return
+
+        self.fragments = self._follow_link(self.fragments, self._exchange.fraction_sent)
+        sent = self._exchange.send(step, self.fragments, repeats=repeats)
+        if self._tracker is not None:
+            self._tracker.exchange_started(sent)
+
+    def end_compute(
+        self, step: int, backward_ended: Instant | None, choose: Callable[[Pace], Choice] | None = None
+    ) -> None:
+        """Time the compute that has just ended. After the timed step, choose, and start the exchange that it lacked.
+
+        Args:
+            backward_ended: when an island's gradients were complete, if there are islands.
+            choose: makes the first choice, if there is more to it than the number of fragments.
+        """
+        if backward_ended is not None:
+            self._exchange.traffic.wait_s += self._exchange.wait(backward_ended)
+
+        if self.pace is not None and self.pace.is_timing:
+            self.fragments = self._adopt((choose or self._choose_fragments)(self.pace), self.pace.compute_s)
+            self.start(step)
+        elif self._tracker is not None:
+            self._tracker.compute_ended(backward_ended)
+
+    def exclude_pause(self) -> None:
+        """Note that training has paused, as for an evaluation, which must not be timed as compute."""
+        if self.pace is not None and self.pace.is_timing:
+            self.pace.begin()
+
+    def start_over(self, saved_fragments: int | None = None) -> None:
+        """Discard all timings. "auto" continues with an earlier choice if one is given, and otherwise measures anew."""
+        if self.pace is None:
+            return
+
+        self.pace.cancel()
+        if self._tracker is not None:
+            self._tracker.forget()
+
+        self.fragments = None
+        if saved_fragments is not None:
+            self.fragments = self._logged_fragments = self._fixed_fragments or saved_fragments
+
+    def _choose_fragments(self, pace: Pace) -> Choice:
+        return Choice(pace.choose(self._exchange.fraction_sent), pace.link)
+
+    def _adopt(self, choice: Choice, compute_s: float) -> int:
+        """Log the first choice, and return its number of fragments, unless the user has fixed that."""
+        if self._fixed_fragments is not None:
+            return self._fixed_fragments
+
+        self._log(f"chose {choice.fragments}", choice.fragments, choice.link, compute_s)
+        self._warn_if_too_thin(choice.fragments)
+        return choice.fragments
+
+    def _follow_link(self, fragments: int, fraction_sent: FractionSent) -> int:
+        """Return the number of fragments for the next exchange."""
+        measured = None if self._tracker is None else self._tracker.poll()
+        if measured is None:
+            return fragments
+
+        link, compute_s = measured
+        new_fragments = self._follower.follow(fragments, link, compute_s, fraction_sent)
+        if not 1 / LOGGED_CHANGE < new_fragments / self._logged_fragments < LOGGED_CHANGE:
+            self._log(f"changed from {self._logged_fragments} to {new_fragments}", new_fragments, link, compute_s)
+        if fragments <= MANY_FRAGMENTS:
+            self._warn_if_too_thin(new_fragments)
+        return new_fragments
+
+    def _log(self, what: str, fragments: int, link: Link, compute_s: float) -> None:
+        self._logged_fragments = fragments
+        if not self._logs:
+            return
+
+        logger.info(
+            f'fragments = "auto" {what}: forward and backward take {1e3 * compute_s:,.0f} ms, and exchanging all '
+            f"parameters would take {1e3 * link.transfer_s:,.0f} ms plus a latency of {1e3 * link.latency_s:,.0f} ms"
+        )
+
+    def _warn_if_too_thin(self, fragments: int) -> None:
+        if self._logs and fragments > MANY_FRAGMENTS:
+            logger.warning(
+                f"The link is too thin for the workers to stay together: each parameter is averaged only once in "
+                f"{fragments} steps, which raises the loss. Make the steps longer with a larger batch size"
+                f"{self.other_remedy}"
+            )
