@@ -65,7 +65,7 @@ class Stream:
     ) -> None:
         outer = self._outer
         outer.use(parameters, buffers, global_parameters, velocities)
-        self.exchange.lay_out(outer.x, outer.z, outer.sizes, errors=outer.errors)
+        self.exchange.lay_out(outer.x, outer.z, outer.sizes, errors=outer.errors, small=outer.small)
 
     def measure_link(self, traffic: Traffic, timeout_s: float | None) -> None:
         self._mean = StreamingMean(self.exchange, self._outer, self._requested, traffic=traffic, timeout_s=timeout_s)

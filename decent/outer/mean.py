@@ -17,6 +17,7 @@ class Change(NamedTuple):
     buffer_index: int
     span: slice
     d: Tensor
+    small: Tensor | None = None  # the positions in d that move to the plain mean
 
 
 class MeanChange(Protocol):

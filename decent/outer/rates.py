@@ -4,7 +4,7 @@ import math
 from typing import NamedTuple
 
 _MAX_TUNED_WORKERS = 16
-_MAX_MOMENTUM = 0.4
+_MAX_MOMENTUM = 0.65
 
 
 class OuterRates(NamedTuple):
@@ -24,13 +24,13 @@ def default_outer_rates(n_workers: int, n_fragments: int) -> OuterRates:
 
     The mean of many noisy changes is shorter than each of them, so the rate grows with the workers. The inner
     optimizer's momentum already spans a few steps, so outer momentum pays only with more fragments than that.
-    The constants were fitted on a small GPT, for 2 to 16 workers and 1 to 40 fragments.
+    The constants were fitted on a small GPT, for 2 to 16 workers and 1 to 128 fragments.
     """
     if n_workers == 1:
         return OuterRates(lr=1.0, momentum=0.0)  # The inner optimizer trains alone.
 
-    momentum = min(max(0.0, 0.15 * math.log2(n_fragments / 2.5)), _MAX_MOMENTUM)
-    lr = min(n_workers, _MAX_TUNED_WORKERS) ** (1 / 8) * (1 - 0.3 * momentum)
+    momentum = min(max(0.0, 0.17 * math.log2(n_fragments / 2.5)), _MAX_MOMENTUM)
+    lr = min(n_workers, _MAX_TUNED_WORKERS) ** (1 / 8) * (1 - 0.35 * momentum)
 
     # Rounding makes the values identical on all ranks, whatever their math library.
     return OuterRates(round(lr, 2), round(momentum, 2))

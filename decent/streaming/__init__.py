@@ -2,5 +2,6 @@
 
 exchange.py    the mean change of one fragment, in two bits with error feedback. Read it first.
 stream.py      starting that in every step, and making z and v the same on all ranks after a restart
+message.py     what a chunk looks like on the wire, with its small tensors
 plan.py        which parameters a step sends, and who averages them
 """

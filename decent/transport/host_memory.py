@@ -27,7 +27,8 @@ class ThreadBesideGpu(Thread):
     def __init__(self, device: torch.device) -> None:
         super().__init__()
         self._device = device
-        self._stream = torch.cuda.Stream(device)
+        # At equal priority, each of a codec's kernels would wait for one of forward and backward.
+        self._stream = torch.cuda.Stream(device, priority=-1)
 
     def run(self, function: Callable[[], None]) -> None:
         ready = torch.cuda.Event(blocking=True)  # Waiting for it sleeps instead of spinning.

@@ -18,12 +18,21 @@ from decent.ranks.world import World
 from decent.transport.background import Instant
 from decent.transport.link_speed import Follower, FractionSent, Link, LinkTracker, Pace, Sent, TimedExchange
 
-MANY_FRAGMENTS = 50  # With more, a parameter is averaged so rarely that the workers drift far apart.
+# With more fragments, a parameter is averaged so rarely that the workers drift far apart. The more workers there are,
+# the sooner that happens: in docs/results/home.md, the loss of streaming follows (workers - 1) * fragments.
+MANY_FRAGMENTS = 50
+_MANY_FRAGMENTS_TIMES_PEERS = 200
+
 LOGGED_CHANGE = 1.5  # Changes of the number of fragments by a smaller factor would clutter the log.
 
 
 class TunedExchange(TimedExchange, Protocol):
     """An exchange that a Tuner can drive."""
+
+    @property
+    def n_workers(self) -> int:
+        """The number of islands, or of ranks if there are no islands."""
+        ...
 
     def send(self, step: int, fragments: int, *, repeats: bool) -> Sent:
         """Start all that is sent after a step. `repeats` means that a checkpoint had this exchange in flight."""
@@ -151,7 +160,7 @@ class Tuner:
         new_fragments = self._follower.follow(fragments, link, compute_s, fraction_sent)
         if not 1 / LOGGED_CHANGE < new_fragments / self._logged_fragments < LOGGED_CHANGE:
             self._log(f"changed from {self._logged_fragments} to {new_fragments}", new_fragments, link, compute_s)
-        if fragments <= MANY_FRAGMENTS:
+        if not is_too_thin(fragments, self._exchange.n_workers):
             self._warn_if_too_thin(new_fragments)
         return new_fragments
 
@@ -166,9 +175,16 @@ class Tuner:
         )
 
     def _warn_if_too_thin(self, fragments: int) -> None:
-        if self._logs and fragments > MANY_FRAGMENTS:
+        n_workers = self._exchange.n_workers
+        if self._logs and is_too_thin(fragments, n_workers):
+            fewer_machines = ", or train on fewer machines" if n_workers > 2 else ""
             logger.warning(
-                f"The link is too thin for the workers to stay together: each parameter is averaged only once in "
-                f"{fragments} steps, which raises the loss. Make the steps longer with a larger batch size"
-                f"{self.other_remedy}"
+                f"The link is too thin for {n_workers} workers to stay together: each parameter is averaged only once "
+                f"in {fragments} steps, which raises the loss. Make the steps longer with a larger batch size"
+                f"{fewer_machines}{self.other_remedy}"
             )
+
+
+def is_too_thin(fragments: int, n_workers: int) -> bool:
+    """Return whether this many fragments cost so much loss that the user should know."""
+    return fragments > MANY_FRAGMENTS or fragments * (n_workers - 1) > _MANY_FRAGMENTS_TIMES_PEERS

@@ -137,7 +137,18 @@ class Study(Section):
         is_wall_clock_comparison = self.races != ("",)
         if is_wall_clock_comparison:
             return [self._wall_clock_row(arm, losses[arm.name]) for arm in self.arms]
-        return [self._convergence_row(arm, losses, results) for arm in self.arms]
+
+        rows = [self._convergence_row(arm, losses, results) for arm in self.arms]
+        rises = [self._largest_rise(arm, results) for arm in self.arms]
+        if any(rises):
+            rows = [row | {"largest rise": rise} for row, rise in zip(rows, rises, strict=True)]
+        return rows
+
+    def _largest_rise(self, arm: Arm, results: Results) -> str:
+        """Return how far a validation loss rose above an earlier one in any seed, or "" if only the last is known."""
+        runs = [results[trial] for trial in self.final_trials(arm, results)]
+        rises = [run["largest_rise"] for run in runs if "largest_rise" in run]
+        return f"{max(rises):.2f}" if rises else ""
 
     def _wall_clock_row(self, arm: Arm, losses: list[float]) -> Row:
         row = {"variant": arm.name}

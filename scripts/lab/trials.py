@@ -39,6 +39,7 @@ class Result(TypedDict):
     n_steps: NotRequired[int]
     consensus_distance: NotRequired[float]
     global_val_loss: NotRequired[float]  # of DiLoCo's global parameters; see scripts/lab/global_parameters.py
+    largest_rise: NotRequired[float]  # of the validation loss above an earlier one, if the trial sets log.eval_interval
     curve: NotRequired[list[tuple[float, float]]]  # (minutes, validation loss) in a wall-clock comparison
 
     # The results of scripts/lab/paced.py:
