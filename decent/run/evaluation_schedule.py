@@ -17,7 +17,7 @@ from decent.run.reporting.run_log import RunLog
 
 _TIME_FRACTION = 0.05
 _TOLERANCE = 0.1  # Steps vary, so an evaluation may come earlier by this fraction of its interval.
-_SLOW_AVERAGING_S = 60  # An evaluation that sends for longer counts as slow.
+SLOW_AVERAGING_S = 60  # An evaluation that sends for longer counts as slow.
 _FORWARD_FRACTION = 1 / 3  # of the time of a training step
 
 
@@ -33,12 +33,12 @@ class EvaluationSchedule:
         self._cfg = cfg
         self._log = log
         self._put_off_until: int | None = None
-        self._transfer_s = _estimate_averaging_s(world, cfg, log, slowest)
+        self._transfer_s = estimate_averaging_s(world, cfg, log, slowest)
 
     @property
     def allows_initial_evaluation(self) -> bool:
         """Return whether new weights or new data may be evaluated before the first step of a resumed run."""
-        return self._transfer_s <= _SLOW_AVERAGING_S
+        return self._transfer_s <= SLOW_AVERAGING_S
 
     def is_due(self, step: int) -> bool:
         """Return whether to evaluate after this step. A collective at the steps at which one may be due."""
@@ -86,7 +86,7 @@ class EvaluationSchedule:
         return sum(int(setup.get(f"{split}_sequences", at_most)) for split in ("val", "train")) / batch_size
 
 
-def _estimate_averaging_s(world: World, cfg: Config, log: RunLog, slowest: Connection | None) -> float:
+def estimate_averaging_s(world: World, cfg: Config, log: RunLog, slowest: Connection | None) -> float:
     """Return how long it takes to average the model over all ranks, by a ring all-reduce in float32."""
     if slowest is None or cfg.train.backend_facts.replicas_are_equal:
         return 0.0

@@ -31,7 +31,7 @@ def test_only_trainable_parameters_are_rounded_and_only_receivers_change():
     world = replace(world, sharers=(world.rank,))
     module = make_module(seed=world.rank)
     with patch.object(transfer, "PIECE_BYTES", 100):
-        transfer.send_model_(world, module, Handover(donors=(1,), receivers=(0,)))
+        transfer.send_weights_(world, module, Handover(donors=(1,), receivers=(0,)), replacements={})
 
     expected = make_module(seed=max(1, world.rank))
     if world.rank == 0:

@@ -175,9 +175,9 @@ def test_state_of_the_same_step_is_not_kept_if_it_was_trained_apart(friends):
 def test_survivors_of_a_crash_keep_their_states_of_different_steps_and_the_codec(friends):
     auto = ("train.comm_dtype=auto", "train.fragments=auto")
     choose = """
-def choose(tuner, moments, original=decent.gossip.autotune.CodecChooser.choose):
-    original(tuner, moments)
-    return decent.codecs.base.INT1, 3
+def choose(chooser, pace, original=decent.gossip.autotune.CodecChooser.choose):
+    _, choice = original(chooser, pace)
+    return decent.codecs.base.INT1, choice._replace(fragments=3)
 decent.gossip.autotune.CodecChooser.choose = choose
 """
     for config in friends.directory.glob("*/ours/config.toml"):
@@ -322,8 +322,8 @@ def test_damage_on_one_disk_does_not_set_the_same_members_back(friends, file):
 @pytest.mark.parametrize("averaging_s", [1, 1000])
 def test_slow_evaluation_follows_a_checkpoint_and_is_announced_to_the_agent(friends, averaging_s):
     watch = f"""
-decent.run.job._estimate_averaging_s = lambda *_: {averaging_s}
-decent.run.job.plan_evaluations = lambda *_: None
+decent.run.job.estimate_averaging_s = lambda *_: {averaging_s}
+decent.run.joined.plan_evaluations = lambda *_: None
 def distance(model, original=decent.DecentDP.consensus_distance):
     print("note:", (machine / "notes/is_evaluating").exists(), file=sys.stderr)
     return original(model)

@@ -13,35 +13,22 @@ scripts/lab/membership.py measures what this costs in loss, and docs/results/mem
 
 import math
 from collections.abc import Sequence
-from typing import Any, cast
+from typing import Any
 
 from loguru import logger
 
-from decent.backend import InFlight
-from decent.ranks.launch import is_started_by_join
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.checkpoint import storage
-from decent.run.checkpoint.format import CheckpointIndex, DamagedCheckpoint, Handover, Start, WorkerState
+from decent.run.checkpoint.format import CheckpointIndex, DamagedCheckpoint, Handover, WorkerState
+from decent.run.checkpoint.starts import HandoverStart
 
 MAX_MISSED_STEPS = 10  # A replica that is behind pulls the others back, by its weight times the steps it has missed.
 WARMUP_STEPS = 20  # of a fresh optimizer's learning rate
 
-# The entries of an exchange's state in which all ranks must agree.
-_COMMON_KEYS = ("frozen", "in_memory_order", "gossip_every", "kind")
 
-
-def keeps_own_states(cfg: Config) -> bool:
-    """Return whether a change of members is a handover. Otherwise all ranks start from the mean of the states."""
-    facts = cfg.train.backend_facts
-    return is_started_by_join() and (facts.gossips or facts.streams)
-
-
-def tolerated_steps(cfg: Config) -> int | None:
-    """Return how many steps a machine may have missed and still keep its state, or None without handovers."""
-    if not keeps_own_states(cfg):
-        return None
-
+def missed_steps_limit(cfg: Config) -> int:
+    """Return how many steps a machine may have missed and still keep its state."""
     # Survivors of a crash may be one step apart. After more, repairing streaming's outer state costs more than a model.
     return 1 if cfg.train.backend_facts.streams else MAX_MISSED_STEPS
 
@@ -73,7 +60,7 @@ def read_handover(
     *,
     island_size: int,
     max_missed_steps: int,
-) -> Start:
+) -> HandoverStart:
     """Return this rank's own state, as far as it is recent enough. A collective, which sends no model.
 
     Raises DamagedCheckpoint if no rank can read a state that is up to date.
@@ -82,46 +69,56 @@ def read_handover(
         on_disk: the checkpoints on this rank's disk, the preferred one last.
         island_size: of this run. No island may span several disks.
     """
-    state: WorkerState = {}
-    n_missed = math.inf
-
-    usable = [own for own in on_disk if own.find_states() and own.about["optimizer"] == newest.about["optimizer"]]
-    own = min(reversed(usable), key=lambda own: count_missed_steps(own, newest), default=None)
-    if own is not None and count_missed_steps(own, newest) <= max_missed_steps:
-        try:
-            state = _read_island_state(world, own, island_size)
-            n_missed = count_missed_steps(own, newest)
-        except DamagedCheckpoint as error:
-            logger.warning(f"{error}; this machine starts without its own state")
-
-    # The ranks of an island must start alike, so a disk on which one of them has found no state counts as empty.
-    missed_by_rank = world.all_gather((n_missed, world.ranks_on_disk))
-    missed_steps = [max(missed_by_rank[rank][0] for rank in on_same_disk) for _, on_same_disk in missed_by_rank]
-    handover = Handover(
-        donors=tuple(rank for rank, n in enumerate(missed_steps) if n == 0),
-        receivers=tuple(rank for rank, n in enumerate(missed_steps) if n == math.inf),
-    )
-    if not handover.donors:
+    state, n_missed = _read_recent_state(world, newest, on_disk, island_size=island_size, limit=max_missed_steps)
+    roles = _agree_on_roles(world, n_missed)
+    if not roles.donors:
         raise DamagedCheckpoint(f"{newest.path}: no machine can read a state of it")
 
     # Ranks that are behind take the small parts, such as the log's state, from a donor. Optimizers stay where they are.
     parts: dict[str, dict[str, Any]] = {}
-    exchange: dict[str, Any] = {"gossip_every": None}
-    if world.rank == handover.donors[0]:
-        exchange |= {key: value for key, value in state.get("in_flight", {}).items() if key in _COMMON_KEYS}
-        if len(handover.donors) < world.world_size:
-            parts = {name: {} if "param_groups" in part else part for name, part in state["parts"].items()}
-    parts, exchange = world.broadcast((parts, exchange), source=handover.donors[0])
+    if world.rank == roles.donors[0] and len(roles.donors) < world.world_size:
+        parts = {name: {} if _is_optimizer_state(part) else part for name, part in state["parts"].items()}
+    parts = world.broadcast(parts, source=roles.donors[0])
 
-    if world.rank in handover.receivers:
+    if world.rank in roles.receivers:
         state = WorkerState(parts=parts, warmup_from=newest.step)
-    elif world.rank not in handover.donors:
+    elif world.rank not in roles.donors:
         state["parts"] |= {name: part for name, part in parts.items() if part}
 
-    has_newcomers = bool(handover.receivers) or len(world.established_ranks or ()) < world.world_size
-    exchange |= {"members_changed": True, "has_newcomers": has_newcomers}
-    state["in_flight"] = cast(InFlight, {**state.get("in_flight", {}), **exchange})
-    return Start(newest, state, missing=[], handover=handover)
+    has_newcomers = bool(roles.receivers) or len(world.established_ranks or ()) < world.world_size
+    return HandoverStart(newest, state, roles, has_newcomers)
+
+
+def _read_recent_state(
+    world: World, newest: CheckpointIndex, on_disk: Sequence[CheckpointIndex], *, island_size: int, limit: int
+) -> tuple[WorkerState, float]:
+    """Return this rank's best state and the steps that it has missed. Without one, that is infinitely many."""
+    usable = [own for own in on_disk if own.find_states() and own.about["optimizer"] == newest.about["optimizer"]]
+    own = min(reversed(usable), key=lambda own: count_missed_steps(own, newest), default=None)
+    if own is None or count_missed_steps(own, newest) > limit:
+        return {}, math.inf
+
+    try:
+        return _read_island_state(world, own, island_size), count_missed_steps(own, newest)
+    except DamagedCheckpoint as error:
+        logger.warning(f"{error}; this machine starts without its own state")
+        return {}, math.inf
+
+
+def _agree_on_roles(world: World, n_missed: float) -> Handover:
+    """Return the ranks that are up to date, and those that have no state. A collective."""
+    # The ranks of an island must start alike, so a disk on which one of them has found no state counts as empty.
+    missed_by_rank = world.all_gather((n_missed, world.ranks_on_disk))
+    missed_steps = [max(missed_by_rank[rank][0] for rank in on_same_disk) for _, on_same_disk in missed_by_rank]
+    return Handover(
+        donors=tuple(rank for rank, n in enumerate(missed_steps) if n == 0),
+        receivers=tuple(rank for rank, n in enumerate(missed_steps) if n == math.inf),
+    )
+
+
+def _is_optimizer_state(part: dict[str, Any]) -> bool:
+    """Return whether a part is a torch optimizer's state_dict. The optimizer itself does not exist yet."""
+    return "param_groups" in part
 
 
 def _read_island_state(world: World, own: CheckpointIndex, island_size: int) -> WorkerState:
@@ -141,9 +138,9 @@ def _read_island_state(world: World, own: CheckpointIndex, island_size: int) -> 
         mean = storage.read_mean(own, states[first:stop])
         state.update(model=mean["model"], parts=mean["parts"])
 
-    # With streaming, each rank of an island has an error buffer of its own, for the groups that it sends.
+    # The ranks of an island may each have saved a part of the backend's state.
     saved_rank = states[first] * island_size + world.rank % island_size
-    has_own_errors = "errors" in state.get("in_flight", {}) and own.island_size == island_size > 1
-    if has_own_errors and saved_rank in own.find_workers():
+    is_per_rank = state.get("in_flight", {}).get("is_per_rank") and own.island_size == island_size > 1
+    if is_per_rank and saved_rank in own.find_workers():
         state["in_flight"] = storage.read_worker(own, saved_rank)["in_flight"]
     return state

@@ -1,27 +1,25 @@
 """Sending the model to the ranks that lack it, in two bytes per parameter."""
 
 import socket
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 
 import torch
 from torch import Tensor, nn
 
-from decent.backend import InFlight
-from decent.ranks.collectives import PIECE_BYTES, checksum, plan_transfers, send_along_
-from decent.ranks.transfer_log import log_transfer as _log_transfer
+from decent.ranks.collectives import PIECE_BYTES, are_equal, plan_transfers, send_along_, synchronize_
+from decent.ranks.transfer_log import log_transfer
 from decent.ranks.world import World
-from decent.replica.flat import find_views
 from decent.run.checkpoint.format import Handover
 from decent.run.progress import announce
 
 
-def send_model_(world: World, module: nn.Module, handover: Handover, in_flight: InFlight | None = None) -> None:
+def send_weights_(world: World, module: nn.Module, handover: Handover, replacements: Mapping[Tensor, Tensor]) -> None:
     """Overwrite the receivers' models with the donors'. A collective, in which each disk gets one copy from one donor.
 
     Trainable parameters are sent in bfloat16. Everything else is sent as it is, because training would not repair it.
 
     Args:
-        in_flight: if it holds DiLoCo's global parameters, a donor sends those in place of its own.
+        replacements: by parameter, what a donor sends in place of its own values.
     """
     if not handover.receivers:
         return
@@ -36,9 +34,8 @@ def send_model_(world: World, module: nn.Module, handover: Handover, in_flight: 
     slots = message.split(sizes)
 
     if world.rank in handover.donors and any(world.rank == hop.source for hop in hops):
-        global_values = _find_global_parameters(tensors, in_flight or {})
         for tensor, slot in zip(tensors, slots, strict=True):
-            values = global_values.get(tensor, tensor).detach().to("cpu", _sent_dtype(tensor))
+            values = replacements.get(tensor, tensor).detach().to("cpu", _sent_dtype(tensor))
             slot.copy_(values.reshape(-1).view(torch.uint8))
 
     routes = [
@@ -46,6 +43,7 @@ def send_model_(world: World, module: nn.Module, handover: Handover, in_flight: 
         for source, destination in hops
         if source in handover.donors
     ]
+    announce(None)
     report_progress = log_transfer(f"the model {' and '.join(routes)}", len(message))
     for start in range(0, len(message), PIECE_BYTES):
         send_along_(hops, message[start : start + PIECE_BYTES], world)
@@ -62,21 +60,14 @@ def share_initial_weights_(world: World, module: nn.Module) -> None:
     A rank's weights differ from rank 0's if it lacks the model of init_from, or has another CPU or build of torch.
     """
     tensors = _saved_tensors(module)
-    checksums = world.all_gather(checksum(tensors))
-    donors = tuple(rank for rank in range(world.world_size) if checksums[rank] == checksums[0])
-    receivers = tuple(rank for rank in range(world.world_size) if rank not in donors)
-    if not receivers:
+    if are_equal(tensors):
         return
 
-    for tensor in tensors:
-        tensor.detach().copy_(tensor.detach().to(_sent_dtype(tensor)))
-    send_model_(world, module, Handover(donors, receivers))
-
-
-def log_transfer(what: str, n_bytes: int) -> Callable[[int], None]:
-    """Log that a transfer begins. Return a function that takes the bytes sent so far, and logs them now and then."""
     announce(None)
-    return _log_transfer(what, n_bytes)
+    rounded = [tensor.detach().to("cpu", _sent_dtype(tensor), copy=True) for tensor in tensors]
+    synchronize_(rounded, what="the model from rank 0")
+    for tensor, values in zip(tensors, rounded, strict=True):
+        tensor.detach().copy_(values)
 
 
 def _saved_tensors(module: nn.Module) -> list[Tensor]:
@@ -88,12 +79,3 @@ def _saved_tensors(module: nn.Module) -> list[Tensor]:
 def _sent_dtype(tensor: Tensor) -> torch.dtype:
     is_rounded = tensor.requires_grad and tensor.dtype in (torch.float32, torch.float64)
     return torch.bfloat16 if is_rounded else tensor.dtype
-
-
-def _find_global_parameters(tensors: Sequence[Tensor], in_flight: InFlight) -> Mapping[Tensor, Tensor]:
-    """Return DiLoCo's global value of each trainable parameter. They are saved in the layout of the flat buffers."""
-    if "outer" not in in_flight:
-        return {}
-
-    buffers, _ = in_flight["outer"]
-    return find_views([tensor for tensor in tensors if tensor.requires_grad], buffers)

@@ -1,0 +1,56 @@
+"""The ways in which a rank gets its parameters and its optimizer state before the first step.
+
+    start       when                                          parameters                     optimizer
+    none        there is no checkpoint                        rank 0's initial weights,      fresh
+                                                              or those of init_from
+    Exact       the workers, islands and shares are those     its own                        its own
+                of the checkpoint, and each finds its file
+    Mean        anything else: another number of workers,     the weighted mean of the       the same mean
+                a lost file, or an emergency checkpoint       states that the disks hold
+    Handover    in place of Mean under `decent join`, with    its own, if it has missed      its own
+                gossip or streaming DiLoCo                    only a few steps;
+                                                              else a donor's, in bfloat16    fresh, with a warmup
+
+resume.read_start() chooses the kind, and Checkpoints.load() carries it out. The backend owns the rest of its state:
+
+    Exact       resume_exchange() gets what in_flight() has saved, and the run continues bitwise.
+    Mean        resume_exchange() gets no state. DiLoCo's global parameters begin at the mean, without momentum.
+    Handover    weights_for_newcomer() says what a donor sends: gossip's own parameters, or DiLoCo's global ones.
+                rejoin() then elects the newest state, and makes the ranks agree on what they share.
+
+A checkpoint of another backend is always a Mean, of which only the parameters are used, from step 0.
+"""
+
+from typing import NamedTuple
+
+from decent.run.checkpoint.format import CheckpointIndex, Handover, WorkerState
+
+
+class ExactStart(NamedTuple):
+    """Every rank has found its own file."""
+
+    saved: CheckpointIndex
+    state: WorkerState
+    is_of_this_run: bool = True  # False for a checkpoint of the run that this one branches off
+
+
+class MeanStart(NamedTuple):
+    """All ranks start from the same state, which has no random generators and no exchange in flight."""
+
+    saved: CheckpointIndex
+    state: WorkerState
+    missing: list[int]  # the numbers of the states that no disk has
+    is_of_this_run: bool = True
+
+
+class HandoverStart(NamedTuple):
+    """Each rank keeps what it has, and receivers get a donor's model."""
+
+    saved: CheckpointIndex  # the newest checkpoint on any disk, at whose step the run continues
+    state: WorkerState  # A receiver's lacks the model and the optimizer.
+    handover: Handover
+    has_newcomers: bool  # Some rank did not train with the others just before.
+    is_of_this_run: bool = True
+
+
+Start = ExactStart | MeanStart | HandoverStart

@@ -1,0 +1,21 @@
+"""The names that other programs have for this one's keys."""
+
+# If a user writes an option name of nanoGPT or of a similar program, the error suggests the corresponding key.
+FOREIGN_NAMES = {
+    "out_dir": "log_dir",
+    "eval_iters": "log.eval_steps",
+    "batch_size": "train.micro_batch_size",
+    "gradient_accumulation_steps": "train.global_batch_size",
+    "block_size": "train.context_length",
+    "max_iters": "train.n_steps",
+    "lr_decay_iters": "train.n_steps",
+    **dict.fromkeys(("n_tokens", "total_tokens", "epochs", "n_epochs", "num_epochs", "max_epochs"), "train.max_tokens"),
+    "grad_clip": "train.grad_norm_clip",
+    "learning_rate": "train.lr_schedule.lr",
+    "min_lr": "train.lr_schedule.eta_min",
+    "warmup_iters": "train.lr_schedule.warmup_steps",
+    "beta1": "train.optim.betas",
+    "beta2": "train.optim.betas",
+    "n_layer": "model.n_layers",
+    "n_head": "model.n_heads",
+}

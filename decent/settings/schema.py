@@ -1,0 +1,114 @@
+"""The building blocks of a schema: key() declares a key, and Section a table of them."""
+
+from collections.abc import Iterator, Mapping
+from pathlib import Path
+from typing import Any, ClassVar, Literal, NamedTuple, Self, TypedDict, Unpack, cast
+
+from pydantic import BaseModel, ConfigDict, Field, ValidationInfo, model_validator
+
+from decent.settings import config_file
+from decent.settings.config_file import Table
+
+# Who decides a key's value:
+#   run          All ranks must agree on it.
+#   launch       Rank 0 decides, and `decent join` passes its value on.
+#   first node   Only the first node needs it.
+#   node         Each node has its own.
+#   inherited    Each node has its own, but under `decent join` the first node's is the default.
+Scope = Literal["run", "launch", "first node", "node", "inherited"]
+
+
+class KeyFacts(NamedTuple):
+    """How the program treats a key.
+
+    Attributes:
+        identifies_run: With another value, it is another run, which cannot resume in the same directory.
+        affects_memory: With another value, the micro-batch size is searched for again.
+        needs_gossip: Backends that do not gossip ignore it.
+        is_text: An override is taken as text, even if it looks like a number.
+    """
+
+    scope: Scope = "run"
+    identifies_run: bool = False
+    affects_memory: bool = False
+    needs_gossip: bool = False
+    is_text: bool = False
+
+
+class _GivenFacts(TypedDict, total=False):
+    scope: Scope
+    identifies_run: bool
+    affects_memory: bool
+    needs_gossip: bool
+    is_text: bool
+
+
+def key(default: object, description: str, *, stored_as: str | None = None, **facts: Unpack[_GivenFacts]) -> Any:
+    """Return the field of a key, with its description for docs/configuration.md, and its KeyFacts.
+
+    A key that was renamed is `stored_as` its former name, which is accepted wherever the current one is. A default
+    may be a function of the table's earlier keys.
+    """
+    extra = cast(dict[str, Any], facts)
+    if callable(default):
+        return Field(default_factory=default, description=description, alias=stored_as, json_schema_extra=extra)
+    return Field(default=default, description=description, alias=stored_as, json_schema_extra=extra)
+
+
+class Section(BaseModel):
+    """A TOML table. It is immutable, refuses unknown keys, and does not convert types: "5" is not 5."""
+
+    model_config = ConfigDict(frozen=True, extra="forbid", strict=True, validate_by_name=True, serialize_by_alias=True)
+
+    _DEFAULT_FACTS: ClassVar[KeyFacts] = KeyFacts()
+
+    @classmethod
+    def key_facts(cls) -> dict[str, KeyFacts]:
+        """Return the facts of all keys by their dotted names, such as "train.n_steps"."""
+        facts: dict[str, KeyFacts] = {}
+        for name, field in cls.model_fields.items():
+            if isinstance(field.default, Section):
+                facts |= {f"{name}.{inner}": value for inner, value in field.default.key_facts().items()}
+            else:
+                facts[name] = cls._DEFAULT_FACTS._replace(**cast(_GivenFacts, field.json_schema_extra or {}))
+        return facts
+
+    @classmethod
+    def read(cls, path: Path) -> Self:
+        """Return the validated contents of a TOML file."""
+        return config_file.validate(cls, config_file.read_toml(path), path)
+
+    def model_copy(self, *, update: Mapping[str, Any] | None = None, deep: bool = False) -> Self:
+        """Return a copy with other values, which are not validated. Keys may have their former names."""
+        names = {field.alias: name for name, field in type(self).model_fields.items()}
+        return super().model_copy(update={names.get(name, name): x for name, x in (update or {}).items()}, deep=deep)
+
+    def _find_conflicts(self) -> Iterator[str]:
+        """Yield a message for each combination of valid values that does not work, with an override that does."""
+        yield from ()
+
+    @model_validator(mode="before")
+    @classmethod
+    def _accept_integral_floats(cls, table: object) -> object:
+        """Convert 16.0 to 16, because hyperparameter sweeps write integers that way."""
+        if not isinstance(table, dict):
+            return table
+        values = cast(dict[str, object], table)
+        return {name: int(x) if isinstance(x, float) and x.is_integer() else x for name, x in values.items()}
+
+    @model_validator(mode="after")
+    def _report_conflicts(self, info: ValidationInfo) -> Self:
+        conflicts = list(self._find_conflicts())
+        if isinstance(info.context, config_file.Conflicts):
+            info.context.extend(conflicts)
+        elif conflicts:
+            raise ValueError("; ".join(conflicts))
+        return self
+
+
+def flatten(table: Table, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for name, value in table.items():
+        if isinstance(value, dict):
+            yield from flatten(cast(Table, value), f"{prefix}{name}.")
+        else:
+            yield prefix + name, value

@@ -1,0 +1,48 @@
+"""Types for the values of keys, with their bounds and their error messages."""
+
+import os
+import re
+from collections.abc import Callable
+from typing import Annotated
+
+from pydantic import AfterValidator, Field, ValidationError, WrapValidator
+
+
+def should_be(expected: str) -> WrapValidator:
+    """Return a validator that gives one error for a union type, where Pydantic gives one for each member."""
+
+    def validate(value: object, validate_union: Callable[[object], object]) -> object:
+        try:
+            return validate_union(value)
+        except ValidationError:
+            raise ValueError(f"should be {expected}") from None
+
+    return WrapValidator(validate)
+
+
+def _require_directory_name(name: str) -> str:
+    if not re.fullmatch(r"\w[\w.-]*", name):  # This excludes ".." and "/".
+        raise ValueError("should be a directory name of letters, digits and . _ - (log_dir and data_dir take any path)")
+    return name
+
+
+def _expand_home(path: str) -> str:
+    """Return the path with a leading ~ expanded, as a shell would. Environment variables are refused."""
+    expanded = os.path.expanduser(path)
+    if expanded.startswith("~"):
+        home = expanded.split("/")[0]
+        raise ValueError(f"{home} is not the home directory of a user: write ./{home} for a directory of that name")
+    if variable := re.search(r"\$(\w+|{\w+})", path):
+        raise ValueError(f"{variable[0]} is not expanded here: write the full path, or let the shell expand it")
+    return expanded
+
+
+Count = Annotated[int, Field(ge=1)]
+Length = Annotated[int, Field(ge=1, le=10**18)]
+Number = Annotated[int, Field(ge=0)]
+Positive = Annotated[float, Field(gt=0, allow_inf_nan=False)]
+NonNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
+Timeout = Annotated[float, Field(gt=0, le=1e6)]
+Fraction = Annotated[float, Field(ge=0, lt=1)]
+Name = Annotated[str, AfterValidator(_require_directory_name)]
+PathText = Annotated[str, AfterValidator(_expand_home)]
