@@ -76,7 +76,7 @@ class Stream:
     @torch.no_grad()
     def finish_(self, step: int, backward_ended: Instant | None) -> None:
         changes = self._mean.finish(step, backward_ended)
-        outer_step_(self._outer, changes, self.rates)
+        outer_step_(self._outer, changes, self._mean.default_rates(step).unless_given(self._lr, self._momentum))
 
     def exclude_pause(self) -> None:
         self._mean.exclude_pause()

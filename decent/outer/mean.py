@@ -28,9 +28,8 @@ class MeanChange(Protocol):
 
     every: int = DEFAULT_EVERY  # the steps between two blocking means
 
-    @property
-    def default_rates(self) -> OuterRates:
-        """The outer rates that suit the changes that have just been returned."""
+    def default_rates(self, step: int) -> OuterRates:
+        """Return the outer rates that suit the changes after this step."""
         ...
 
     def start(self, step: int) -> list[Change]:
