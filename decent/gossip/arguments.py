@@ -14,7 +14,7 @@ from decent.topology import Topology, build_topology, make_symmetric
 
 
 class Arguments(NamedTuple):
-    """What the user has asked for, in its canonical form."""
+    """The user's arguments, in their canonical form."""
 
     topology: Topology
     requested: Setting

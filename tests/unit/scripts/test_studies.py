@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scripts import experiments
+from scripts.experiments import largest_rise
 from scripts.lab import race
 from scripts.lab.plan import Arm, Study, read_plan
 from tests.support.launcher import ROOT
@@ -137,3 +138,8 @@ def test_every_run_of_a_shipped_plan_is_stored(path):
     results = experiments.read_results(path.with_suffix(".jsonl"))
     studies = plan.studies | plan.paced_races
     assert [name for name, study in studies.items() if study.missing_trials(results)] == []
+
+
+def test_largest_rise_is_measured_from_the_lowest_earlier_loss():
+    assert largest_rise([9, 5, 5.5, 7, 4]) == 2
+    assert largest_rise([9, 5, 4]) == 0

@@ -28,3 +28,9 @@ def test_default_outer_step_is_stable_where_the_local_steps_converge():
     for n_workers, n_fragments in product((2, 5, 16, 1000), (1, 3, 10, 50, 1024)):
         lr, momentum = default_outer_rates(n_workers, n_fragments)
         assert 0 < lr < 0.9 * 2 * (1 + momentum) / (1 + 2 * momentum)
+
+
+def test_default_momentum_begins_after_the_first_steps():
+    early, late = (default_outer_rates(4, 30, step) for step in (99, 100))
+    assert early == (late.lr, 0)
+    assert late.momentum > 0.5
