@@ -7,8 +7,9 @@
                 of the checkpoint, and each finds its file
     Mean        anything else: another number of workers,     the weighted mean of the       the same mean
                 a lost file, or an emergency checkpoint       states that the disks hold
-    Handover    in place of Mean under `decent join`, with    its own, if it has missed      its own
-                gossip or streaming DiLoCo                    only a few steps;
+    Handover    in place of Mean under `decent join`, with    its machine's, if that has     its machine's
+                gossip or streaming DiLoCo, unless an         missed at most 10 steps
+                island spans several disks                    (with streaming, one);
                                                               else a donor's, in bfloat16    fresh, with a warmup
 
 resume.read_start() chooses the kind, and Checkpoints.load() carries it out. The backend owns the rest of its state:
@@ -16,9 +17,10 @@ resume.read_start() chooses the kind, and Checkpoints.load() carries it out. The
     Exact       resume_exchange() gets what in_flight() has saved, and the run continues bitwise.
     Mean        resume_exchange() gets no state. DiLoCo's global parameters begin at the mean, without momentum.
     Handover    weights_for_newcomer() says what a donor sends: gossip's own parameters, or DiLoCo's global ones.
-                rejoin() then elects the newest state, and makes the ranks agree on what they share.
+                rejoin() then elects the newest state, and makes the ranks agree on what they share. If there is a
+                receiver, all ranks of streaming round the global parameters to bfloat16, and drop the outer momentum.
 
-A checkpoint of another backend is always a Mean, of which only the parameters are used, from step 0.
+A run may also branch off another backend's checkpoint. That is a Mean of which only the parameters are used, at step 0.
 """
 
 from typing import NamedTuple

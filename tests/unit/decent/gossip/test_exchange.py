@@ -12,7 +12,8 @@ from torch.utils._python_dispatch import TorchDispatchMode
 
 from decent import build_topology
 from decent.codecs.base import INT1
-from decent.gossip import channel, exchange, host_memory
+from decent.gossip import exchange
+from decent.transport import channel, host_memory
 
 NO_KERNEL = r"prim|profiler|empty|recv"  # NCCL fuses a receive and a send into one kernel.
 
