@@ -32,7 +32,6 @@ class InFlight(TypedDict, total=False):
     # These are never stored. rejoin() adds them for resume_exchange(): see decent/replica/rejoining.py.
     members_changed: bool  # The other keys were saved by other ranks than there are now.
     has_newcomers: bool  # Some rank did not train with the others just before.
-    newest_rank: int  # the rank whose saved state has come furthest
 
 
 def nothing_in_flight(step: int) -> InFlight:

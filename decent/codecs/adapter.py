@@ -14,7 +14,9 @@ from decent.codecs.base import Fragment, ParameterCodec, Staged
 
 def with_defaults(codec: Any) -> ParameterCodec:
     """Return a codec that has all members of ParameterCodec: the given one if it does, and otherwise an adapter."""
-    is_complete = hasattr(codec, "handshake_values") and "past" not in getattr(codec, "__dict__", {})
+    has_default_state = getattr(type(codec), "state", None) is ParameterCodec.state
+    keeps_state_in_past = has_default_state and "past" in vars(codec)
+    is_complete = hasattr(codec, "handshake_values") and not keeps_state_in_past
     return codec if is_complete else BasicCodec(codec)
 
 

@@ -23,6 +23,10 @@ class FragmentTuner(Tuner):
     def __init__(self, exchange: TimedExchange, timeout_s: float | None, *, follows_link: bool = True) -> None:
         super().__init__(cast(TunedExchange, exchange), "auto" if follows_link else 1, timeout_s, chooses_codec=True)
 
+    @property
+    def _n_workers(self) -> int:
+        return getattr(self._exchange, "n_workers", self._exchange.topology.world_size)
+
     def choose(self) -> int:
         pace = cast(Pace, self.pace)
         n_fragments = pace.choose(_one_in)

@@ -48,11 +48,10 @@ def as_rejoinable(backend: Backend) -> Rejoinable:
 def agree_on_newest(in_flight: InFlight) -> InFlight:
     """Elect the rank with the newest state, and return this rank's state with the settings of that. A collective."""
     per_rank = World.from_env().all_gather({key: value for key, value in in_flight.items() if key in _SHARED_KEYS})
-    steps = [cast(InFlight, shared).get("step", _NO_STATE) for shared in per_rank]
-    newest_rank = steps.index(max(steps))
+    newest = cast(InFlight, max(per_rank, key=lambda shared: cast(InFlight, shared).get("step", _NO_STATE)))
 
-    newest = cast(InFlight, per_rank[newest_rank])
-    return {"gossip_every": None, **in_flight, **newest, "members_changed": True, "newest_rank": newest_rank}
+    # Later entries win: the newest rank's settings replace this rank's.
+    return {"gossip_every": None, **in_flight, **newest, "members_changed": True}
 
 
 class _WithDefaults:

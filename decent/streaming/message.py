@@ -43,7 +43,7 @@ class Message:
         return self.rows[self.chunk.rows_of(rank, n_ranks)]
 
     def exact_rows_of(self, rank: int, n_ranks: int) -> slice:
-        """Return which of the exact rows are among those."""
+        """Return which of the exact rows fall to a rank. They count on from the chunk's last group."""
         return slice((rank - self.chunk.groups.stop) % n_ranks, None, n_ranks)
 
     def find_small(self) -> Tensor | None:

@@ -53,7 +53,9 @@ class Choice(NamedTuple):
 
 
 class Tuner:
-    """Drives an exchange: call start() after every update, and end_compute() before the next. All are collectives.
+    """Drives an exchange. All its methods are collectives.
+
+    After every update, call start() and begin_compute(). Before the next update, call end_compute().
 
     Args:
         chooses_codec: whether to time a step even with a fixed number of fragments.
@@ -91,10 +93,8 @@ class Tuner:
             self._tracker = LinkTracker(exchange, timeout_s)
 
     def start(self, step: int, *, repeats: bool = False) -> None:
-        """Start the exchange that follows step number `step`. Before the first choice, time the next step instead."""
+        """Start the exchange that follows step number `step`, unless the number of fragments is not chosen yet."""
         if self.fragments is None:
-            assert self.pace is not None
-            self.pace.begin()
             return
 
         self.fragments = self._follow_link(self.fragments, self._exchange.fraction_sent)
@@ -102,13 +102,23 @@ class Tuner:
         if self._tracker is not None:
             self._tracker.exchange_started(sent)
 
+    def begin_compute(self) -> None:
+        """Note that a step's compute begins. Before the first choice, nothing runs beside it, and it is timed."""
+        if self.pace is not None and self.fragments is None:
+            self.pace.begin()
+
     def end_compute(
-        self, step: int, backward_ended: Instant | None, choose: Callable[[Pace], Choice] | None = None
+        self,
+        backward_ended: Instant | None,
+        *,
+        start: Callable[[], object],
+        choose: Callable[[Pace], Choice] | None = None,
     ) -> None:
         """Time the compute that has just ended. After the timed step, choose, and start the exchange that it lacked.
 
         Args:
             backward_ended: when an island's gradients were complete, if there are islands.
+            start: the backend's way to call start(), which a subclass may have changed.
             choose: makes the first choice, if there is more to it than the number of fragments.
         """
         if backward_ended is not None:
@@ -116,7 +126,7 @@ class Tuner:
 
         if self.pace is not None and self.pace.is_timing:
             self.fragments = self._adopt((choose or self._choose_fragments)(self.pace), self.pace.compute_s)
-            self.start(step)
+            start()
         elif self._tracker is not None:
             self._tracker.compute_ended(backward_ended)
 
@@ -137,6 +147,10 @@ class Tuner:
         self.fragments = None
         if saved_fragments is not None:
             self.fragments = self._logged_fragments = self._fixed_fragments or saved_fragments
+
+    @property
+    def _n_workers(self) -> int:
+        return self._exchange.n_workers
 
     def _choose_fragments(self, pace: Pace) -> Choice:
         return Choice(pace.choose(self._exchange.fraction_sent), pace.link)
@@ -160,7 +174,7 @@ class Tuner:
         new_fragments = self._follower.follow(fragments, link, compute_s, fraction_sent)
         if not 1 / LOGGED_CHANGE < new_fragments / self._logged_fragments < LOGGED_CHANGE:
             self._log(f"changed from {self._logged_fragments} to {new_fragments}", new_fragments, link, compute_s)
-        if not is_too_thin(fragments, self._exchange.n_workers):
+        if not is_too_thin(fragments, self._n_workers):
             self._warn_if_too_thin(new_fragments)
         return new_fragments
 
@@ -175,7 +189,7 @@ class Tuner:
         )
 
     def _warn_if_too_thin(self, fragments: int) -> None:
-        n_workers = self._exchange.n_workers
+        n_workers = self._n_workers
         if self._logs and is_too_thin(fragments, n_workers):
             fewer_machines = ", or train on fewer machines" if n_workers > 2 else ""
             logger.warning(

@@ -112,6 +112,22 @@ def test_only_a_subclass_with_its_own_start_finds_parameters_by_their_storage_of
     assert {p.storage_offset() for p in DecentDP(net()).parameters()} == {0}
 
 
+class StartsItself(DecentDP):
+    """Replaces _start() without calling the inherited one."""
+
+    def _start(self, *, repeats=False):
+        if self.fragments is not None:
+            self._exchange.start(self.step, self.fragments, repeats=repeats)
+
+
+@in_workers(2)
+def test_auto_chooses_for_a_subclass_that_starts_the_exchange_itself():
+    model = StartsItself(net(), fragments="auto")
+    train(model, 2)
+    assert model.fragments is not None
+    assert model.traffic.sent_bytes > 0
+
+
 class GridWithMemory:
     """A codec with the interface of version 0.2. Its grid depends on how often it was used, so it has a state."""
 
