@@ -1,4 +1,4 @@
-"""The membership of a run under `decent join`, whose machines come and go. membership.py has the interface.
+"""The membership of a run under `decent join`, whose machines join and leave. membership.py has the interface.
 
 The workers are restarted at every change. They leave notes for their agent (decent/join/) and for their successors.
 """

@@ -2,7 +2,7 @@
 
     python -m decent launch --nproc_per_node=4 -m scripts.lab.global_parameters CONFIG train.backend=diloco
 
-All workers hold z, so evaluating it would cost no traffic. docs/results/thin.md compares it with the workers' mean.
+All workers hold z, so evaluating it would cost no traffic. But it lacks each fragment's steps since its last exchange.
 """
 
 import sys
