@@ -18,7 +18,7 @@ _NO_STATE = -1  # in place of the step of a rank that has saved nothing
 
 @runtime_checkable
 class Rejoinable(Protocol):
-    """What a backend adds to Backend so that each rank can keep its own state when the members change.
+    """The additions to Backend with which each rank can keep its own state when the members change.
 
     Attributes:
         rounds_state_for_newcomers: whether all ranks round what they share to the precision that a newcomer has

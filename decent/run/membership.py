@@ -1,4 +1,4 @@
-"""Who takes part in a run: the workers that a launcher has started, or the machines of `decent join`.
+"""The participants of a run: the workers that a launcher has started, or the machines of `decent join`.
 
 start_run() creates one Membership, and everything in which the two cases differ is decided there.
 """

@@ -1,4 +1,4 @@
-"""What gossip and streaming DiLoCo share to send a fragment in the background of compute, and to choose its size.
+"""The parts with which gossip and streaming DiLoCo send a fragment in the background of compute, and choose its size.
 
 channel.py       the messages and collectives of an exchange, and their process groups. Read it first.
 background.py    the thread or CUDA stream in which an exchange overlaps with compute
