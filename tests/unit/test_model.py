@@ -282,3 +282,27 @@ def test_samples_have_the_frequencies_of_transformers(reference, top_p):
 def test_a_sampling_argument_out_of_range_is_an_error(wrong):
     with pytest.raises(ValueError, match=" = ".join(map(str, *wrong.items()))):
         continued(tiny(), tokens(1, 1), 1, **wrong)
+
+
+class Logits(torch.nn.Module):
+    def __init__(self, gpt):
+        super().__init__()
+        self.gpt = gpt
+
+    def forward(self, idx):
+        return self.gpt(idx)[0]
+
+
+@pytest.mark.filterwarnings("ignore::torch.jit.TracerWarning", "ignore::DeprecationWarning", "ignore::FutureWarning")
+@pytest.mark.parametrize("capture", ["export", "trace"])
+def test_captured_model_takes_any_length(capture):
+    model = Logits(tiny(n_layers=1)).eval()
+    example = (tokens(1, 5),)
+    if capture == "export":
+        length = torch.export.Dim("length", max=CONTEXT)
+        captured = torch.export.export(model, example, dynamic_shapes=({1: length},)).module()
+    else:
+        captured = torch.jit.trace(model, example)
+
+    for n_tokens in (1, 3, CONTEXT):
+        torch.testing.assert_close(captured(tokens(1, n_tokens)), model(tokens(1, n_tokens)))
