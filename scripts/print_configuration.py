@@ -29,8 +29,10 @@ together, in one line. [The method](method.md) explains the concepts behind the 
 |---|---|
 | Set a key in a table | `train.optim.name=muon` (strings need no quotes) |
 | Set a list | `train.shares=3,1` or `"train.shares=[3, 1]"` |
+| Set several keys of a table | `"train.lr_schedule={lr=1e-3, warmup_steps=50}"` (its other keys are kept) |
 | Restore a key's default | `train.micro_batch_size=None` (in a file, omit the key) |
 | Switch the backend | `train.backend=diloco` (keys specific to the file's backend are dropped) |
+| Switch the optimizer or schedule | `train.lr_schedule.name=cosine` (keys specific to the old one are dropped) |
 | Switch to streaming DiLoCo | `train.backend=diloco train.streaming=true` (`fragments` and `island_size` are kept) |
 
 In `log_dir`, `data_dir`, `checkpoint` and `init_from`, a leading `~` is expanded. An environment variable such as
