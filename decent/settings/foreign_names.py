@@ -16,6 +16,7 @@ FOREIGN_NAMES = {
     "warmup_iters": "train.lr_schedule.warmup_steps",
     "beta1": "train.optim.betas",
     "beta2": "train.optim.betas",
+    **dict.fromkeys(("n_ctx", "max_position_embeddings"), "model.n_positions"),
     "n_layer": "model.n_layers",
     "n_head": "model.n_heads",
 }

@@ -13,7 +13,7 @@ from pydantic import ValidationError
 from transformers import GPT2Config, GPT2LMHeadModel, TopPLogitsWarper
 
 from config import Config, ModelConfig
-from model import GPT, from_hugging_face
+from model import GPT, from_hugging_face, to_hugging_face
 
 CONTEXT = 12
 TINY = ModelConfig(n_layers=3, n_heads=2, n_embd=16, vocab_size=50, bias=True)
@@ -306,3 +306,15 @@ def test_captured_model_takes_any_length(capture):
 
     for n_tokens in (1, 3, CONTEXT):
         torch.testing.assert_close(captured(tokens(1, n_tokens)), model(tokens(1, n_tokens)))
+
+
+def test_unused_positions_are_loaded_frozen_and_converted(reference):
+    short = GPT(TINY.model_copy(update={"n_positions": CONTEXT}), 5)
+    short.load_weights_(reference.state_dict())
+    assert short.num_params(non_embedding=False) == TINY.n_parameters(5)
+    assert sum(p.numel() for p in short.parameters() if p.requires_grad) == TINY.n_parameters(5)
+
+    whole = tiny()
+    whole.load_weights_(short.state_dict())
+    assert torch.equal(whole.wpe.weight, reference.transformer.wpe.weight)
+    assert torch.equal(to_hugging_face(short.state_dict())["transformer.wpe.weight"], whole.wpe.weight)

@@ -17,6 +17,7 @@ from typing import Any
 from torch import Tensor
 
 from decent.run.checkpoint.architecture import require_gpt2
+from decent.run.checkpoint.positions import join_positions
 
 _WEIGHTS_KEYS = ("model", "model_state_dict", "state_dict")
 _SETTINGS_KEYS = ("model_args", "config", "model_config", "args")
@@ -58,7 +59,7 @@ def normalize_names(state: dict[str, Any]) -> dict[str, Tensor]:
 
     if "lm_head.weight" in weights:  # safetensors stores only one name of a tied pair.
         weights.setdefault("wte.weight", weights["lm_head.weight"])
-    return weights
+    return join_positions(weights)
 
 
 def find_settings(saved: dict[str, Any], directory: Path, n_embd: int) -> dict[str, Any]:
