@@ -1,6 +1,8 @@
 """scripts/sample.py on a small untrained model."""
 
+import io
 import sys
+from contextlib import redirect_stdout
 
 import pytest
 import torch
@@ -70,3 +72,11 @@ def test_control_characters_reach_a_pipe_but_not_a_terminal(tmp_path, capsys, mo
         monkeypatch.setattr(sys.stdout, "isatty", lambda is_terminal=is_terminal: is_terminal)
         assert sample.main([str(tmp_path)]) == 0
         assert capsys.readouterr().out == expected
+
+
+def test_output_need_not_be_a_file(tmp_path):
+    """In a notebook, sys.stdout has no reconfigure()."""
+    save_model(tmp_path / "best_model.pth")
+    with redirect_stdout(io.StringIO()) as output:
+        assert sample.main([str(tmp_path), "--prompt=Fellow", "--tokens=2"]) == 0
+    assert output.getvalue().startswith("Fellow")
