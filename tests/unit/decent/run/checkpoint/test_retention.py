@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.run.checkpoint.resume import LocalPart, sort_by_progress
-from decent.run.checkpoint.retention import Candidate, select_obsolete
+from decent.run.checkpoint.retention import Candidate, select_expendable, select_newest_shared, select_obsolete
 
 
 @given(st.lists(st.sampled_from(["scheduled", "timer", "emergency"])), st.booleans(), st.integers(1, 5))
@@ -51,3 +51,28 @@ def test_emergency_checkpoint_must_be_ahead_by_more_than_its_lag():
 
     # If only one state of the complete checkpoint is left, it is no better than the emergency checkpoint's.
     assert best(101, [(0,)]) == "step-101-left"
+
+
+def test_full_disk_takes_neither_the_newest_nor_a_permanent_checkpoint():
+    candidates = [
+        Candidate("permanent", True, is_permanent=True),
+        Candidate("old", True),
+        Candidate("timer", False),
+        Candidate("newest", True),
+        Candidate("emergency", False, is_emergency=True),
+    ]
+    assert select_expendable(candidates, 3, loss_is_elevated=False) == ["old", "timer"]
+
+
+def test_full_disk_takes_no_checkpoint_that_is_kept_for_a_loss_spike():
+    sound = [Candidate(name, True) for name in "ab"]
+    elevated = [Candidate(name, True, loss_is_elevated=True) for name in "cd"]
+    assert select_expendable(sound, 2, loss_is_elevated=True) == []
+    assert select_expendable(sound + elevated, 2, loss_is_elevated=False) == ["c"]
+    assert select_expendable([*sound, *elevated, Candidate("e", True)], 2, loss_is_elevated=False) == [*"abcd"]
+
+
+def test_newest_checkpoint_on_all_disks_ignores_an_empty_disk():
+    assert select_newest_shared([["1", "2", "3"], [], ["1", "2"]]) == "2"
+    assert select_newest_shared([["1"], ["2"]]) is None
+    assert select_newest_shared([[], []]) is None
