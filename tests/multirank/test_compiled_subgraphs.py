@@ -1,5 +1,8 @@
 """The subgraphs into which torch.compile splits a model under DDP."""
 
+from functools import partial
+
+import pytest
 import torch
 from torch._dynamo import lookup_backend
 
@@ -7,15 +10,15 @@ from config import ModelConfig
 from decent import AllReduceDP
 from decent.replica.flat import flatten_parameters
 from model import GPT
-from tests.multirank.workers import in_workers
+from tests.multirank.workers import run_workers
 
 
-@in_workers(1)
-def test_model_is_split_into_five_subgraphs_within_a_node():
-    """The model has four layers of GPT-2, whose parameters are views of one buffer, as in islands."""
+def count_subgraphs(*, is_flat):
+    """Return their number for four layers of GPT-2, whose embedding is the largest parameter by far."""
     subgraphs = []
-    module = GPT(ModelConfig(n_layers=4, n_heads=1, n_embd=160, vocab_size=9), 4)
-    flatten_parameters(module)  # 5 MB, which is more than one DDP bucket
+    module = GPT(ModelConfig(n_layers=4, n_heads=1, n_embd=160, vocab_size=4000), 4)  # The layers have 5 MB.
+    if is_flat:
+        flatten_parameters(module)
 
     def backend(graph, inputs):
         subgraphs.append(graph)
@@ -24,4 +27,13 @@ def test_model_is_split_into_five_subgraphs_within_a_node():
     module.compile(backend=backend)
     tokens = torch.zeros(1, 4, dtype=torch.long)
     AllReduceDP(module, torch.device("cpu"))(tokens, tokens)[1].backward()
-    assert len(subgraphs) == 5
+    return len(subgraphs)
+
+
+@pytest.mark.parametrize("is_flat", [False, True], ids=["plain DDP", "island"])
+def test_model_is_split_into_five_subgraphs_within_a_node(launcher, is_flat):
+    assert run_workers(launcher, 2, partial(count_subgraphs, is_flat=is_flat)) == [5, 5]
+
+
+def test_single_worker_splits_off_only_the_output_layer(launcher):
+    assert run_workers(launcher, 1, partial(count_subgraphs, is_flat=False)) == [2]
