@@ -11,7 +11,7 @@ Evaluation and saved models use the mean over the ranks, so all ranks must call 
 train(), every rank holds that mean. A checkpoint has one more file per rank. Without a shared file system, set
 save_on_each_node=True, as under DDP.
 
-The mixin overrides four private methods of Trainer, as they are in transformers 5.24.
+The mixin overrides four private methods of Trainer, as they are in transformers 5.24, and its accelerator's gather().
 """
 
 from collections.abc import Callable
@@ -25,6 +25,8 @@ from transformers import Trainer, TrainerCallback
 
 from decent import DecentDP, DiLoCo, World
 
+MAX_HOST_NUMEL = 1024  # Larger tensors, such as an evaluation's logits, are gathered on the device.
+
 
 class DecentMixin(Trainer):
     """A Trainer whose ranks each train a copy of the model. `wrapper` turns the model into a DecentDP or a DiLoCo."""
@@ -37,6 +39,9 @@ class DecentMixin(Trainer):
         self._wrapper = wrapper
         self._replica: DecentDP | DiLoCo | None = None  # during train(), if there are several ranks
         self.add_callback(_AtEnd(self._unwrap))
+
+        self._gather_on_device = self.accelerator.gather
+        self.accelerator.gather = self._gather
 
     @property
     def _optimizer(self) -> torch.optim.Optimizer:
@@ -58,6 +63,18 @@ class DecentMixin(Trainer):
         if self._replica is not None:
             self.model_wrapped = self._replica.unwrap()
             self._replica = None
+
+    def _gather(self, tensor: Any) -> Any:
+        """Concatenate all ranks' tensors, such as the token counts by which Trainer normalizes each step's loss.
+
+        NCCL would do that only after the exchange in flight, which would then overlap with nothing. World uses gloo.
+        """
+        is_small = isinstance(tensor, torch.Tensor) and tensor.numel() <= MAX_HOST_NUMEL
+        if self._replica is None or not is_small:
+            return self._gather_on_device(tensor)
+
+        per_rank = World.from_env().all_gather(torch.atleast_1d(tensor.detach().cpu()))
+        return torch.cat(per_rank).to(tensor.device)
 
     # Evaluating and exporting the mean.
 

@@ -3,6 +3,7 @@
 import os
 import warnings
 from itertools import product
+from unittest.mock import patch
 
 import pytest
 import torch
@@ -135,6 +136,62 @@ def use_trainer(directory):
 
 def test_trainer_equals_a_loop_written_by_hand_also_after_resuming(launcher, tmp_path):
     run_workers(launcher, 2, use_trainer, tmp_path)
+
+
+def train_language_model_with_trainer(directory):
+    from transformers import GPT2Config, GPT2LMHeadModel, TrainingArguments
+
+    from examples.decent_trainer import DecentMixin
+
+    os.environ["ACCELERATE_TORCH_DEVICE"] = "cpu"
+    tokens = torch.arange(8)
+    n_targets = [2, 7]  # by rank
+    samples = [{"input_ids": tokens, "labels": tokens.masked_fill(tokens > n, -100)} for n in n_targets] * N_STEPS
+
+    def language_model():
+        torch.manual_seed(0)
+        no_dropout = {"resid_pdrop": 0, "embd_pdrop": 0, "attn_pdrop": 0}
+        sizes = {"n_layer": 1, "n_head": 1, "n_embd": 8, "vocab_size": 8, "n_positions": 8}
+        module = GPT2LMHeadModel(GPT2Config(**sizes, **no_dropout, bos_token_id=0, eos_token_id=0))
+        module.loss_type = "ForCausalLM"  # Otherwise Trainer also counts the first label, which is no target.
+        return module
+
+    # Every token counts the same, whichever rank has it. Unlike Adam, SGD shows a wrong scale.
+    model = DecentDP(language_model())
+    optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
+    model.attach(optimizer)
+    batch = torch.utils.data.default_collate([samples[dist.get_rank()]])
+    for _ in range(N_STEPS):
+        optimizer.zero_grad()
+        (model(**batch).loss * n_targets[dist.get_rank()] / (sum(n_targets) / 2)).backward()
+        optimizer.step()
+    expected = values_of(model.unwrap())
+
+    args = TrainingArguments(
+        directory,
+        use_cpu=True,
+        max_steps=N_STEPS,
+        per_device_train_batch_size=1,
+        max_grad_norm=0,
+        lr_scheduler_type="constant",
+        train_sampling_strategy="sequential",
+        include_num_input_tokens_seen="all",
+        save_strategy="no",
+        disable_tqdm=True,
+    )
+    module = language_model()
+    optimizers = (torch.optim.SGD(module.parameters(), lr=0.1), None)
+    trainer = DecentMixin(module, args, train_dataset=samples, optimizers=optimizers)
+
+    # Under NCCL, accelerate's collectives wait for the exchange in flight.
+    with patch("accelerate.accelerator.gather", side_effect=AssertionError):
+        trainer.train()
+    torch.testing.assert_close(values_of(trainer.model), expected)
+    assert trainer.state.num_input_tokens_seen == 2 * N_STEPS * len(tokens)
+
+
+def test_trainer_counts_the_tokens_of_all_ranks_without_waiting_for_the_exchange(launcher, tmp_path):
+    run_workers(launcher, 2, train_language_model_with_trainer, tmp_path)
 
 
 def quantized_net(kind, seed):
