@@ -5,7 +5,8 @@ Nothing here trains. Each variant goes through three stages, whose runs are a pu
 1. A probe on the emulated network measures its step time, and so the number of steps that fit into the race.
 2. It is tuned on that many steps, without a network and a clock: first its `choices`, then the learning rate, then the
    warmup. All choices are tried, at the middle learning rate and the first warmup. The other two searches move to
-   the better neighbor in their list until none is better.
+   the better neighbor in their list until none is better. With `tune_each_choice`, every choice gets these two searches
+   of its own, and the choices are compared at their best points.
 3. It is trained with fresh seeds, on the emulated network unless `timed` is false. Only these runs are reported.
 
 scripts/lab/paced.py is the program of all these runs.
@@ -50,8 +51,10 @@ class Entrant(Section):
     unlimited: bool = False  # whether its links have neither a rate limit nor latency
     probe_steps: Count = 30  # timed steps of its probe: whole periods of its communication
     tuning_steps: list[Count] | None = None  # length of its tuning runs, per choice; default: as many as fit
-    lr: Positive | None = None  # replaces the race's list
+    tune_each_choice: bool = False  # for choices whose best learning rates differ, such as optimizers
+    lr: Positive | Annotated[list[Positive], Field(min_length=1)] | None = None  # replaces the race's list
     warmup: Positive | None = None  # replaces the race's list
+    seeds: Annotated[list[Seed], Field(min_length=1)] | None = None  # replaces the race's list
 
     def _find_conflicts(self) -> Iterator[str]:
         if self.tuning_steps is not None and len(self.tuning_steps) != len(self.choices):
@@ -100,7 +103,7 @@ class PacedRace(Section):
         """Return the runs that are reported for a tuned variant."""
         best, _ = self._tune(arm, results)
         trials = []
-        for seed in self.seeds:
+        for seed in arm.seeds or self.seeds:
             on_network = self._full_run(arm, best, results, seed=seed, timed=True)
             if self.timed or on_network in results:  # The network does not change the loss after a given step.
                 trials.append(on_network)
@@ -158,27 +161,46 @@ class PacedRace(Section):
 
     def _tune(self, arm: Entrant, results: Results) -> tuple[_Point, list[Trial]]:
         """Return the best point so far, and the runs that are needed to continue the search."""
-        sizes = {"choice": len(arm.choices), "lr": len(self._lrs(arm)), "warmup": len(self._warmups(arm))}
-        best = _Point(choice=0, lr=sizes["lr"] // 2, warmup=0)
+        sizes = {"lr": len(self._lrs(arm)), "warmup": len(self._warmups(arm))}
+        starts = [_Point(choice, lr=sizes["lr"] // 2, warmup=0) for choice in range(len(arm.choices))]
+        if not arm.tune_each_choice:
+            return self._search(arm, results, start=starts[0], sizes={"choice": len(starts), **sizes})
 
+        searches = [self._search(arm, results, start=start, sizes=sizes) for start in starts]
+        missing = [trial for _, trials in searches for trial in trials]
+        if missing:
+            return starts[0], missing
+        return self._best_of(arm, [point for point, _ in searches], results)
+
+    def _search(
+        self, arm: Entrant, results: Results, *, start: _Point, sizes: dict[str, int]
+    ) -> tuple[_Point, list[Trial]]:
+        """Search along one axis after the other. Return the best point so far, and the runs that are needed next."""
+        best = start
         for axis, size in sizes.items():
             while size > 1:
                 # The choices have no order, so all of them are tried, and not only the neighbors.
                 index = getattr(best, axis)
                 others = [i for i in range(size) if i != index and (axis == "choice" or abs(i - index) == 1)]
                 points = [best._replace(**{axis: i}) for i in (index, *others)]
-                trials = [self._full_run(arm, point, results, seed=self.tuning_seed, timed=False) for point in points]
-                missing = [trial for trial in trials if trial not in results]
+                winner, missing = self._best_of(arm, points, results)
                 if missing:
                     return best, missing
-
-                # index() finds the first of equal values, so the search stops on a tie.
-                losses = [results[trial]["val_loss"] for trial in trials]
-                winner = points[losses.index(min(losses))]
                 if winner == best:
                     break
                 best = winner
         return best, []
+
+    def _best_of(self, arm: Entrant, points: list[_Point], results: Results) -> tuple[_Point, list[Trial]]:
+        """Return the point with the lowest loss, or the first point and the runs that the comparison lacks."""
+        trials = [self._full_run(arm, point, results, seed=self.tuning_seed, timed=False) for point in points]
+        missing = [trial for trial in trials if trial not in results]
+        if missing:
+            return points[0], missing
+
+        # index() finds the first of equal values, so a search stops on a tie.
+        losses = [results[trial]["val_loss"] for trial in trials]
+        return points[losses.index(min(losses))], []
 
     def _full_run(self, arm: Entrant, point: _Point, results: Results, *, seed: int, timed: bool) -> Trial:
         """Return a run with as many steps as fit into the race."""
@@ -212,6 +234,8 @@ class PacedRace(Section):
         return Trial(workers, overrides, program=f"{PACED_PROGRAM} {self.sequence_ms:g} {self.update_ms:g}", race=race)
 
     def _lrs(self, arm: Entrant) -> list[float]:
+        if isinstance(arm.lr, list):
+            return arm.lr
         return [arm.lr] if arm.lr else self.lr
 
     def _warmups(self, arm: Entrant) -> list[float]:

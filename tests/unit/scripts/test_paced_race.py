@@ -98,6 +98,30 @@ def test_every_variant_is_timed_at_its_best_point_for_the_same_time(plan, runs):
     assert runs == []
 
 
+@pytest.mark.parametrize(("tune_each_choice", "winner"), [("false", ("muon", 0.016)), ("true", ("adamw", 0.0005))])
+def test_choices_can_be_compared_at_their_own_best_rates(plan, runs, monkeypatch, tune_each_choice, winner):
+    """AdamW is the better optimizer here, but not at the rate where the search starts."""
+    run = experiments.run
+
+    def run_with_two_optima(config, trial):
+        train = configure(config, trial).train
+        best_loss, best_lr = {"muon": (4, 0.016), "adamw": (3.5, 0.0005)}[train.optim.name]
+        return run(config, trial) | {"val_loss": best_loss + abs(math.log(train.lr_schedule.lr / best_lr))}
+
+    monkeypatch.setattr(experiments, "run", run_with_two_optima)
+    keys = [
+        'choices = ["train.optim.name=muon", "train.optim.name=adamw"]',
+        "lr = [0.0005, 0.002, 0.008, 0.016]",
+        f"tune_each_choice = {tune_each_choice}",
+        "seeds = [23]",
+    ]
+    plan.write_text(PLAN + "\n".join(keys))
+    experiments.run_plan(plan)
+
+    reported = [train for trial, train in runs if trial.workers == 1 and train.seed != 1]
+    assert [(train.optim.name, train.lr_schedule.lr, train.seed) for train in reported] == [(*winner, 23)]
+
+
 def test_tuning_uses_what_auto_chose_on_the_link(plan, runs):
     experiments.run_plan(plan)
 
