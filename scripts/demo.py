@@ -29,7 +29,7 @@ from config import load_config
 from scripts.common.command_line import make_parser, with_exit_code
 from scripts.common.figures import choose_image_path
 from scripts.common.markdown_table import markdown
-from scripts.experiments import draw, make_corpus
+from scripts.experiments import draw, last_line, make_corpus
 from scripts.lab.forkserver import ForkServers, start_fork_servers
 from scripts.lab.network import build_lab
 from scripts.lab.race_plan import LATENCY_SWITCH, PACED_RESULT, Entrant, PacedRace
@@ -113,8 +113,7 @@ class _Cluster:
     def train(self, trial: Trial) -> Result:
         module, *arguments = command_of(_CONFIG, trial, self._run_dir)
         if not self._servers.run(module, arguments):
-            last_line = self._log.read_text(errors="replace").strip().rpartition("\n")[2]
-            raise ValueError(f"training on the emulated nodes failed: {last_line}")
+            raise ValueError(f"training on the emulated nodes failed: {last_line(self._log)}")
 
         result = json.loads((self._run_dir / PACED_RESULT).read_text())
         shutil.rmtree(self._run_dir)
