@@ -2,6 +2,7 @@
 
 import os
 import shlex
+import sys
 from pathlib import Path
 
 _SOURCE_DIR = Path(__file__).parent
@@ -30,8 +31,14 @@ def how_to_make(path: Path) -> str:
 
 def command_to_prepare(dataset: str) -> str:
     """Return the command that runs data/<dataset>/prepare.py from the working directory."""
+    name = "prepare" if dataset == "openwebtext" else dataset
     if IS_INSTALLED:
-        return "decent prepare" if dataset == "openwebtext" else f"decent {dataset}"
+        # pipx and `uv tool` put the short form on PATH, but not the environment's Python.
+        has_python = os.path.dirname(sys.executable) in os.get_exec_path()
+        return f"python -m decent {name}" if has_python else f"decent {name}"
+    if os.path.samefile(os.curdir, _SOURCE_DIR.parent):
+        return f"python -m decent {name}"
 
+    # `python -m` finds a checkout's package only from its top directory.
     script = os.path.relpath(_SOURCE_DIR / dataset / "prepare.py")
     return f"python {shlex.quote(script)}"

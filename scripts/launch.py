@@ -1,8 +1,8 @@
 """Start several workers on this machine, listening on the loopback interface only.
 
-    decent launch --nproc_per_node=gpu gpt2-small.toml                    # train, with one worker per GPU
-    decent launch --nproc_per_node=4 quickstart.toml train.topology=ring
-    decent launch --nproc_per_node=4 own.py --steps 100                   # any script, or a module after -m
+    python -m decent launch --nproc_per_node=gpu config/gpt2-small.toml    # train, with one worker per GPU
+    python -m decent launch --nproc_per_node=4 config/quickstart.toml train.topology=ring
+    python -m decent launch --nproc_per_node=4 own.py --steps 100          # any script, or a module after -m
 
 This runs torchrun's agent, and takes torchrun's options (see `torchrun --help`). Plain torchrun listens on every
 network interface, even for a single machine, and whoever reaches its port can run code as you. See docs/security.md.
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 # These options set up a rendezvous between machines.
 NETWORK_OPTIONS = ("--standalone", "--nnodes", "--node-rank", "--master-addr", "--local-addr", "--rdzv-")
 
-_USAGE = "usage: decent launch [--nproc_per_node=N] [torchrun options] CONFIG.toml|SCRIPT [arguments]"
+_USAGE = "usage: python -m decent launch [--nproc_per_node=N] [torchrun options] CONFIG.toml|SCRIPT [arguments]"
 _SAVE_TIMEOUT_S = 300
 
 

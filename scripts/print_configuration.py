@@ -13,6 +13,7 @@ ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
 from config import BACKENDS, Config, KeyFacts, Section
+from scripts.common.command_line import make_parser
 
 HEAD = """# Configuration
 
@@ -103,4 +104,5 @@ def page() -> str:
 
 
 if __name__ == "__main__":
+    make_parser(__doc__).parse_args()
     print(page(), end="")

@@ -1,4 +1,4 @@
-"""The blocking collectives over all ranks' replicas, which are slow on a thin link and so are used rarely."""
+"""The blocking collectives over all ranks' replicas, which take long on a slow link and so are used rarely."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace

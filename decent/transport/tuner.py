@@ -5,7 +5,7 @@ The first choice needs the time of a step's compute alone. The first step may co
     training     compute | update | timed compute | choose, wait | update | compute  | update | ...
     background                                    └── exchange ──┘        └ exchange ┘
 
-From then on the real exchanges are timed, and the number follows the link. link_speed.py has the measurements.
+From then on the real exchanges are timed, and the number adapts to the link. link_speed.py has the measurements.
 """
 
 from collections.abc import Callable
@@ -64,7 +64,7 @@ class Tuner:
     Attributes:
         fragments: the current number, or None while the first choice is being measured.
         pace: makes the first choice. It is None if there is nothing to choose.
-        other_remedy: the end of the warning about a link that is too thin.
+        other_remedy: the end of the warning about a link that is too slow.
     """
 
     def __init__(
@@ -161,7 +161,7 @@ class Tuner:
             return self._fixed_fragments
 
         self._log(f"chose {choice.fragments}", choice.fragments, choice.link, compute_s)
-        self._warn_if_too_thin(choice.fragments)
+        self._warn_if_too_slow(choice.fragments)
         return choice.fragments
 
     def _follow_link(self, fragments: int, fraction_sent: FractionSent) -> int:
@@ -174,8 +174,8 @@ class Tuner:
         new_fragments = self._follower.follow(fragments, link, compute_s, fraction_sent)
         if not 1 / LOGGED_CHANGE < new_fragments / self._logged_fragments < LOGGED_CHANGE:
             self._log(f"changed from {self._logged_fragments} to {new_fragments}", new_fragments, link, compute_s)
-        if not is_too_thin(fragments, self._n_workers):
-            self._warn_if_too_thin(new_fragments)
+        if not is_too_slow(fragments, self._n_workers):
+            self._warn_if_too_slow(new_fragments)
         return new_fragments
 
     def _log(self, what: str, fragments: int, link: Link, compute_s: float) -> None:
@@ -188,17 +188,17 @@ class Tuner:
             f"parameters would take {1e3 * link.transfer_s:,.0f} ms plus a latency of {1e3 * link.latency_s:,.0f} ms"
         )
 
-    def _warn_if_too_thin(self, fragments: int) -> None:
+    def _warn_if_too_slow(self, fragments: int) -> None:
         n_workers = self._n_workers
-        if self._logs and is_too_thin(fragments, n_workers):
+        if self._logs and is_too_slow(fragments, n_workers):
             fewer_machines = ", or train on fewer machines" if n_workers > 2 else ""
             logger.warning(
-                f"The link is too thin for {n_workers} workers to stay together: each parameter is averaged only once "
+                f"The link is too slow for {n_workers} workers to stay together: each parameter is averaged only once "
                 f"in {fragments} steps, which raises the loss. Make the steps longer with a larger batch size"
                 f"{fewer_machines}{self.other_remedy}"
             )
 
 
-def is_too_thin(fragments: int, n_workers: int) -> bool:
+def is_too_slow(fragments: int, n_workers: int) -> bool:
     """Return whether this many fragments cost so much loss that the user should know."""
     return fragments > MANY_FRAGMENTS or fragments * (n_workers - 1) > _MANY_FRAGMENTS_TIMES_PEERS

@@ -2,23 +2,40 @@
 
 import json
 import pickle
+import sys
 from pathlib import Path
 
 import numpy as np
 import pytest
 
-from data import corpus
+from data import corpus, folders
 from data.corpus import has_n_tokens, open_tokens
 from data.loader import TokenDataset
 from data.meta import read_meta
 from data.tokenizer import gpt2_encoding
 from data.vocabulary import OwnEncoding, keep_encoding
 from scripts.evaluate import read_tokens
+from tests.support.launcher import ROOT
 from tests.unit.data.commands import run_main
 from tests.unit.data.token_formats import FORMATS, plain, write_shards
 
 OLDER_META = Path(__file__).parents[2] / "files/b923e09/corpus/meta.json"
 FIELDS = json.loads(OLDER_META.read_text())
+
+
+def test_advice_names_a_command_that_works_where_the_user_is(monkeypatch, tmp_path):
+    monkeypatch.chdir(ROOT)
+    assert folders.command_to_prepare("openwebtext") == "python -m decent prepare"
+
+    monkeypatch.chdir(ROOT / "docs")
+    assert folders.command_to_prepare("sotu") == "python ../data/sotu/prepare.py"
+
+    monkeypatch.setattr(folders, "IS_INSTALLED", True)
+    monkeypatch.setenv("PATH", str(Path(sys.executable).parent))
+    assert folders.command_to_prepare("sotu") == "python -m decent sotu"
+
+    monkeypatch.setenv("PATH", str(tmp_path))  # as with pipx
+    assert folders.command_to_prepare("sotu") == "decent sotu"
 
 
 def test_tokens_are_little_endian_and_read_only(tmp_path):
@@ -37,13 +54,14 @@ def test_tokens_are_little_endian_and_read_only(tmp_path):
         ("empty.bin", ".*empty"),
         ("cut.bin", ".*truncated"),
         ("short.bin", ".* 4 tokens.*train.context_length = 4"),
-        ("sotu/train.bin", r".*`python data/sotu/prepare.py --out \S+/sotu`$"),
-        ("a/val.bin", r".*`python data/openwebtext/prepare.py --input FILES --out \S+/a`"),
+        ("sotu/train.bin", r".*`python -m decent sotu --out \S+/sotu`$"),
+        ("a/val.bin", r".*`python -m decent prepare --input FILES --out \S+/a`"),
         ("short.bin/val.bin", "cannot be read: Not a directory$"),
     ],
 )
 def test_invalid_file_gets_a_helpful_error(tmp_path, monkeypatch, path, message):
     monkeypatch.setattr(corpus, "FOLDER", tmp_path / "none")  # this checkout may have such a corpus
+    monkeypatch.chdir(ROOT)
     for name, n_bytes in (("empty.bin", 0), ("cut.bin", 7), ("short.bin", 8)):
         (tmp_path / name).write_bytes(bytes(n_bytes))
     with pytest.raises(ValueError, match=f"^{tmp_path / path}: {message}"):
