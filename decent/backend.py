@@ -3,12 +3,15 @@
 from collections.abc import Iterator
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Any, Protocol, TypedDict
+from typing import Any, Literal, Protocol, TypedDict, runtime_checkable
 
 import torch
 from torch import Tensor, nn
 
 CodecState = dict[str, list[Tensor]]
+
+# The model of an evaluation: the mean of the workers' models, DiLoCo's global parameters, or each worker's own replica.
+Scored = Literal["mean", "global", "replicas"]
 
 
 class InFlight(TypedDict, total=False):
@@ -61,7 +64,7 @@ class Backend(Protocol):
 
     mix, exchange, averaged, consensus_distance, weigh and resume_exchange are collectives. A backend may also have
     an attribute `traffic` of type Traffic, which the log then reports, as it does `fragments`. For `decent join`, it
-    may implement Rejoinable of decent/replica/rejoining.py.
+    may implement Rejoinable of decent/replica/rejoining.py, and EvaluatesLocally.
     """
 
     module: nn.Module
@@ -113,3 +116,16 @@ class Backend(Protocol):
     def train(self) -> object: ...
 
     def eval(self) -> object: ...
+
+
+@runtime_checkable
+class EvaluatesLocally(Protocol):
+    """The additions to Backend with which an evaluation on a slow link sends no model. Both are collectives."""
+
+    def unaveraged(self) -> AbstractContextManager[Scored]:
+        """Make the module hold the best model that this rank has without averaging. Yield which one that is."""
+        ...
+
+    def estimate_consensus_distance(self) -> float:
+        """Return consensus_distance(), as a sample of the parameters gives it."""
+        ...

@@ -24,6 +24,7 @@ IDENTITY_KEYS = ("train.seed", "train.backend", "train.context_length", "model."
 IGNORED = ("topology", "average_moments_every")
 ITEMSIZES = {"float32": 4, "bfloat16": 2, "int8": 1, "int4": 0.5, "int1": 1 / 8 + 2 / 256, "auto": 1}
 LATEST = "wandb/latest-run"
+MAX_CLOCK_OFFSET_S = 3
 MEMORY_KEYS = (
     *("model.", "train.amp", "train.average_moments_every", "train.backend", "train.comm_dtype", "train.compile"),
     *("train.context_length", "train.gossip_every", "train.island_size", "train.optim.mean_of", "train.optim.name"),

@@ -46,13 +46,13 @@ class History:
 
     def notice_rollback(self) -> None:
         """On the first machine: record a rollback if checkpoints have been removed, or if there is no file to tell."""
-        step = self._newest_step()
+        step = self.newest_step()
         if self._saved and step >= self._saved.step:
             return
 
         if self._saved:
             logger.info(f"The checkpoint of step {self._saved.step} is gone, so all machines go back to step {step}")
-        if self._run_dir.exists():
+        if self._saved or step:  # A directory with neither has been lost, and the run continues from another copy.
             self.rollbacks[datetime.now(UTC).isoformat()] = step
 
     def follow_rollbacks(self, rollbacks: Mapping[str, int]) -> None:
@@ -65,11 +65,19 @@ class History:
 
     def save(self) -> None:
         """Bring the file up to date, if the run directory exists."""
-        record = _Record(step=self._newest_step(), members=self.members, rollbacks=self.rollbacks)
+        record = _Record(step=self.newest_step(), members=self.members, rollbacks=self.rollbacks)
         if record != self._saved and self._run_dir.exists():
             self._saved = record
             with log_write_errors(_FILE_NAME), new_file(self._run_dir / _FILE_NAME) as file:
                 file.write(record.model_dump_json(indent=2).encode())
 
-    def _newest_step(self) -> int:
+    def newest_step(self) -> int:
+        """Return the step of the newest checkpoint on this disk, or 0."""
         return max(map(step_of, list_checkpoints(self._run_dir / "checkpoint")), default=0)
+
+
+def find_last_run(log_dir: Path) -> Path | None:
+    """Return the directory of the run in which this machine has last taken part, if there is one."""
+    with suppress(OSError, ValueError):
+        return max(log_dir.glob(f"*/{_FILE_NAME}"), key=lambda path: path.stat().st_mtime).parent
+    return None

@@ -6,7 +6,8 @@ Every entry restarts the workers of all machines, so the lobby lets all that are
     b          | visits | checks itself        | ready | enters
     run   trains . . . . . . . . . . . . . . . . . . . | restarts once, with both
 
-When the first machine starts, it waits for them too, and for the machines with which the run last trained.
+When the first machine starts, it waits for them too, and for the machines with which the run last trained. If it has
+no checkpoint, it waits without a limit for a visitor that has one.
 """
 
 import hashlib
@@ -47,6 +48,7 @@ class Visitor(BaseModel):
     host: str = Field(default_factory=lambda: printable(socket.gethostname()))
     n_workers: int = 1
     stage: Literal["checking", "ready", "blocked"] = "checking"  # Nobody waits for one that is blocked.
+    saved_step: int = 0  # of its newest checkpoint of the run
 
     @property
     def key(self) -> tuple[str, int]:
@@ -77,9 +79,11 @@ class Lobby:
 
     Args:
         returning: the names, by machine id, of the machines with which the run last trained.
+        is_empty: whether the first machine has no checkpoint of the run, until the run has started.
     """
 
-    def __init__(self, returning: Mapping[str, str]) -> None:
+    def __init__(self, returning: Mapping[str, str], *, is_empty: bool = False) -> None:
+        self.is_empty = is_empty
         self._returning = dict(returning)
         self._opened_s = time.monotonic()
         self._waiting_since_s: float | None = None
@@ -124,7 +128,12 @@ class Lobby:
 
             if self._waiting_since_s is None:
                 self._waiting_since_s = now_s
-            if self.awaited() and now_s < self._waiting_since_s + PATIENCE_S:
+            is_patient = now_s < self._waiting_since_s + PATIENCE_S or self._awaits_the_only_copy()
+            if self.awaited() and is_patient:
+                return False
+
+            # A machine that lost its directory knows of no members. Those that are waiting ask within this time.
+            if self.is_empty and now_s < self._opened_s + SETTLE_S:
                 return False
 
             self.admit()
@@ -152,6 +161,10 @@ class Lobby:
             names = sorted(self._returning.values())
             self._returning = {}
             return names
+
+    def _awaits_the_only_copy(self) -> bool:
+        visitors = [entry.visitor for entry in self._present()]
+        return self.is_empty and any(visitor.saved_step and visitor.stage == "checking" for visitor in visitors)
 
     def _present(self) -> list[_Entry]:
         now_s = time.monotonic()

@@ -1,13 +1,15 @@
-"""Distributing the batches of an evaluation: in proportion to the ranks' shares, and only until a signal arrives."""
+"""The model and the batches of an evaluation. Ranks get batches in proportion to their shares, until a signal."""
 
 import math
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from inspect import signature
 from typing import Protocol
 
 from torch import Tensor
 
+from decent.backend import Backend, EvaluatesLocally
 from decent.ranks.world import World
 from decent.run.interfaces import Split
 from decent.run.job import Run
@@ -21,6 +23,25 @@ class EvaluatedDataset(Protocol):
 
     @property
     def evaluation(self) -> Callable[..., Iterator[Batch]]: ...
+
+
+@contextmanager
+def model_to_score(run: Run, log: RunLog, model: Backend, step: int) -> Generator[float]:
+    """Make the module hold the model that is evaluated after a step, and yield the consensus distance. A collective.
+
+    That is the exact mean of all ranks' models, unless averaging would take too long: see scoring.py.
+    """
+    can_afford_mean = run.can_afford_mean(step)
+    if can_afford_mean or not isinstance(model, EvaluatesLocally):
+        log.report_scored(step, "mean")
+        with run.evaluating(step), model.averaged():
+            yield model.consensus_distance()
+        return
+
+    consensus_distance = model.estimate_consensus_distance()
+    with model.unaveraged() as scored:
+        log.report_scored(step, scored)
+        yield consensus_distance
 
 
 def agree_on_micro_batch_size(run: Run, dataset: EvaluatedDataset) -> int:

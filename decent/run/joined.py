@@ -3,24 +3,36 @@
 The workers are restarted at every change. They leave notes for their agent (decent/join/) and for their successors.
 """
 
+import time
+import uuid
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
 from torch import nn
+from torch.optim import Optimizer
 
-from decent.ranks import network
+from decent.backend import Backend
+from decent.ranks import network, waiting
 from decent.ranks.launch import Note, Notes
 from decent.ranks.liveness import Liveness
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.checkpoint import transfer
+from decent.run.checkpoint.ancestry import Ancestry, ancestry_of, warn_of_replaced_steps
+from decent.run.checkpoint.best_model import BestModel
+from decent.run.checkpoint.final_model import share_best_model
+from decent.run.checkpoint.format import CheckpointIndex, Metadata
 from decent.run.checkpoint.pretrained import sizes_of
 from decent.run.elastic import RunFacts, describe_program
-from decent.run.evaluation_schedule import EvaluationSchedule, plan_evaluations
+from decent.run.hardware.device import find_host_micro_batch_limit
+from decent.run.hardware.dynamic_batch import DynamicBatch
+from decent.run.hardware.micro_batch import RunPass, find_lasting_limit
 from decent.run.interfaces import LanguageModel
-from decent.run.progress import announce
+from decent.run.progress import announce, remember_settings
 from decent.run.reporting.members import Members
-from decent.run.reporting.run_log import RunLog
+
+_WAIT_REPORT_S = 1
 
 
 class JoinedMembership:
@@ -34,12 +46,22 @@ class JoinedMembership:
         self.notes = Notes.of(world)
         self.has_terminal = world.local_rank == 0
         self.members: Members | None = None
+        self._start_id = ""
+        self._ancestry: Ancestry = {}
+
+    def begin(self, world: World) -> None:
+        if world.local_rank == 0:
+            remember_settings(self.notes)
+            waiting.start_daemon(self._report_waits, name="waits")
 
     def gather(self, world: World, cfg: Config, liveness: Liveness) -> World:
         announce("Measuring the links between the machines")
         self.members = Members(world, n_parameters=cfg.model.n_parameters(cfg.train.context_length))
         liveness.name_of_machine = self.members.name_of
-        return replace(world, slowest_connection=self.members.slowest_connection)
+
+        # Islands never span machines here. So a newcomer changes nobody's precision, which would mean compiling anew.
+        gradient_ranks = None if cfg.train.backend_facts.replicas_are_equal else tuple(world.node_ranks)
+        return replace(world, slowest_connection=self.members.slowest_connection, gradient_ranks=gradient_ranks)
 
     def publish_run(self, world: World, cfg: Config, *, name: str, run_id: str, corpus: dict[str, str]) -> None:
         facts = RunFacts(
@@ -53,6 +75,8 @@ class JoinedMembership:
         )
         if world.local_rank == 0:
             self.notes.write(Note.RUN, facts.model_dump())
+        if self.notes.read(Note.HOLD):
+            announce(None)
         self.notes.wait_while(Note.HOLD)  # The first machine waits here for those that start with it.
 
     def hands_over(self, cfg: Config) -> bool:
@@ -66,11 +90,51 @@ class JoinedMembership:
         if isinstance(gpt, nn.Module):
             transfer.share_initial_weights_(world, gpt)
 
-    def begin_training(self, world: World, cfg: Config, log: RunLog) -> EvaluationSchedule | None:
+    def begin_at(self, world: World, folder: Path, saved: CheckpointIndex | None) -> None:
+        self._start_id = world.first(uuid.uuid4().hex[:12])
+        self._ancestry = ancestry_of(saved)
+        if saved is not None:
+            warn_of_replaced_steps(world, folder, saved)
+
+    def prepare_batches(
+        self, world: World, cfg: Config, model: Backend, *, try_pass: RunPass, optimizer: Optimizer | None
+    ) -> int | None:
+        dynamic_batch = DynamicBatch(model) if cfg.train.compile and isinstance(model, nn.Module) else None
+
+        limit = None
+        if world.device.type == "cuda" and not cfg.train.micro_batch_size:
+            notes = self.notes.of_worker(world.local_rank)
+            kept = notes.read(Note.MICRO_BATCH_LIMIT)
+            limit = find_lasting_limit(cfg, world, model, try_pass, kept=kept, optimizer=optimizer)
+
+            # Keep the first result even if it does not fit right now. The memory may be free again at the next start.
+            notes.write(Note.MICRO_BATCH_LIMIT, kept or limit)
+
+        if dynamic_batch is not None:
+            most = limit or cfg.train.micro_batch_size or find_host_micro_batch_limit(cfg, world)
+            dynamic_batch.doubles_single_sequences = most > 1
+        return limit
+
+    def begin_training(self, world: World, cfg: Config) -> None:
         assert self.members is not None, "gather() comes first"
-        schedule = plan_evaluations(world, cfg, log, world.slowest_connection)
         self.members.log_start(world, cfg.train.global_batch_size)
-        return schedule
+
+    def describe_checkpoint(self, step: int) -> Metadata:
+        return {"ancestry": {**self._ancestry, self._start_id: step}}
+
+    def restarts_after_stop(self) -> bool:
+        return not self.notes.read(Note.IS_LEAVING)
+
+    def finish(self, world: World, best_model: BestModel, run_dir: Path, *, saved: bool, saved_here: bool) -> int:
+        """Give all machines the best model. One that cannot save fails alone, and through its agent."""
+        self.notes.write(Note.IS_EVALUATING)  # A newcomer would restart the workers in the middle of the transfer.
+        has_model = share_best_model(world, best_model, run_dir)
+
+        has_result = world.all_gather(not world.is_writer or (saved_here and has_model))
+        if world.local_rank == 0:
+            self.notes.write(Note.HAS_FINISHED, 0 if all(has_result[rank] for rank in world.node_ranks) else 1)
+        world.barrier()  # No agent may see its workers end before all agents know that the run has finished.
+        return 0
 
     def advise_removal(self, hosts: str, includes_first: bool) -> str:
         if includes_first:
@@ -79,3 +143,14 @@ class JoinedMembership:
 
     def stop_restarts(self) -> None:
         """Do nothing: the agent reads Note.GAVE_UP."""
+
+    def _report_waits(self) -> None:
+        """Tell the agent for how long this worker has been waiting, from which the machines find out for whom."""
+        reported_s = 0
+        with suppress(OSError):  # The command has ended, and removed its notes.
+            while True:
+                time.sleep(_WAIT_REPORT_S)
+                waited_s = int(waiting.waited_s())
+                if waited_s != reported_s:
+                    self.notes.write(Note.WAITED_S, waited_s)
+                    reported_s = waited_s

@@ -8,17 +8,21 @@ import signal
 from pathlib import Path
 from typing import Protocol
 
+from torch.optim import Optimizer
+
+from decent.backend import Backend
 from decent.ranks.launch import Notes, is_started_by_join
 from decent.ranks.liveness import Liveness
 from decent.ranks.world import World
-from decent.run import Config
+from decent.run import Config, elastic
 from decent.run.checkpoint import resume
-from decent.run.evaluation_schedule import EvaluationSchedule
+from decent.run.checkpoint.best_model import BestModel
+from decent.run.checkpoint.format import CheckpointIndex, Metadata
 from decent.run.hardware.load_balance import advise_restart
+from decent.run.hardware.micro_batch import RunPass
 from decent.run.interfaces import LanguageModel
 from decent.run.joined import JoinedMembership
 from decent.run.reporting.members import Members
-from decent.run.reporting.run_log import RunLog
 
 
 class Membership(Protocol):
@@ -30,6 +34,10 @@ class Membership(Protocol):
     admits_machines: bool  # whether others check themselves against this run before they join it
     counts_restarts: bool  # whether the launcher's count of restarts holds for the whole run
     has_tested_network: bool  # If so, a node that cannot be reached is an outage, and not a wrong setting.
+
+    def begin(self, world: World) -> None:
+        """Prepare this process, before it connects to the others. This is no collective."""
+        ...
 
     def gather(self, world: World, cfg: Config, liveness: Liveness) -> World:
         """Learn which machines take part. Return the world with their slowest connection, if that is measured."""
@@ -51,12 +59,38 @@ class Membership(Protocol):
         """Give all ranks rank 0's weights in a run without a checkpoint, if the backend's way is too slow."""
         ...
 
+    def begin_at(self, world: World, folder: Path, saved: CheckpointIndex | None) -> None:
+        """Note the checkpoint that has been chosen, which may displace what this disk's folder holds."""
+        ...
+
+    def prepare_batches(
+        self, world: World, cfg: Config, model: Backend, *, try_pass: RunPass, optimizer: Optimizer | None
+    ) -> int | None:
+        """Prepare the model for this run's batch sizes. Return the micro-batch limit, if that is settled here."""
+        ...
+
     def advise_removal(self, hosts: str, includes_first: bool) -> str:
         """Return how a user takes these machines out of the run."""
         ...
 
-    def begin_training(self, world: World, cfg: Config, log: RunLog) -> EvaluationSchedule | None:
-        """Log the members. Return when to evaluate, or None for every log.eval_interval steps."""
+    def begin_training(self, world: World, cfg: Config) -> None:
+        """Log the members."""
+        ...
+
+    def describe_checkpoint(self, step: int) -> Metadata:
+        """Return further entries for the index of a checkpoint."""
+        ...
+
+    def restarts_after_stop(self) -> bool:
+        """Return whether the signal that has stopped these workers is known to be one for a restart."""
+        ...
+
+    def finish(self, world: World, best_model: BestModel, run_dir: Path, *, saved: bool, saved_here: bool) -> int:
+        """End a run that has finished, and return this worker's exit code.
+
+        Args:
+            saved, saved_here: whether the last step has been saved on all disks, and whether on this one.
+        """
         ...
 
     def stop_restarts(self) -> None:
@@ -79,6 +113,9 @@ class FixedMembership:
         self.has_terminal = world.rank == 0
         self.members: Members | None = None
 
+    def begin(self, world: World) -> None:
+        """Do nothing: a restart is a new job, whose log shows all settings."""
+
     def gather(self, world: World, cfg: Config, liveness: Liveness) -> World:
         return world
 
@@ -94,11 +131,33 @@ class FixedMembership:
     def share_initial_weights_(self, world: World, gpt: LanguageModel) -> None:
         """Do nothing: the backend sends them in full precision."""
 
+    def begin_at(self, world: World, folder: Path, saved: CheckpointIndex | None) -> None:
+        """Do nothing: no part of the workers trains on separately."""
+
+    def prepare_batches(
+        self, world: World, cfg: Config, model: Backend, *, try_pass: RunPass, optimizer: Optimizer | None
+    ) -> int | None:
+        return None
+
     def advise_removal(self, hosts: str, includes_first: bool) -> str:
         return advise_restart(hosts, includes_first)
 
-    def begin_training(self, world: World, cfg: Config, log: RunLog) -> EvaluationSchedule | None:
-        return None
+    def begin_training(self, world: World, cfg: Config) -> None:
+        """Do nothing: the launcher has chosen the workers."""
+
+    def describe_checkpoint(self, step: int) -> Metadata:
+        return {}
+
+    def restarts_after_stop(self) -> bool:
+        return False
+
+    def finish(self, world: World, best_model: BestModel, run_dir: Path, *, saved: bool, saved_here: bool) -> int:
+        if saved:
+            return 0
+
+        # A restart would train to the end again, and fail in the same way.
+        elastic.record_giving_up(world, exit_code=1)
+        return 1
 
     def stop_restarts(self) -> None:
         os.kill(os.getppid(), signal.SIGTERM)  # torchrun has no other way to learn of it.

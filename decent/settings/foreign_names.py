@@ -10,6 +10,7 @@ FOREIGN_NAMES = {
     "max_iters": "train.n_steps",
     "lr_decay_iters": "train.n_steps",
     **dict.fromkeys(("n_tokens", "total_tokens", "epochs", "n_epochs", "num_epochs", "max_epochs"), "train.max_tokens"),
+    **dict.fromkeys(("early_stop", "early_stopping", "early_stopping_patience"), "train.patience"),
     "grad_clip": "train.grad_norm_clip",
     "learning_rate": "train.lr_schedule.lr",
     "min_lr": "train.lr_schedule.eta_min",

@@ -1,17 +1,20 @@
-"""Five machines with their own disks, on unequal links, go through every kind of change of members.
+"""Five machines with their own disks, on unequal links, go through every kind of change of members, to the end.
 
-Each change must take one restart, and send a model only to machines that lack one. With -s, the test prints the bytes
-per parameter from which docs/internet.md computes its pauses.
+Each change must take one restart, and send a model only to machines that lack one. An evaluation sends none, except for
+the last. With -s, the test prints the bytes per parameter from which docs/internet.md computes its pauses.
 """
 
+import json
 from functools import partial
 from itertools import pairwise
 
 import pytest
+import torch
 
 from config import load_config
 from decent.run.checkpoint.handover import MAX_MISSED_STEPS
 from scripts.lab.network import build_lab
+from tests.support.checkpoints import assert_equal
 from tests.support.machines import ENDLESS, JOIN, Machine, stopping
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow, pytest.mark.fault]
@@ -22,7 +25,7 @@ FIRST_ADDRESS = "10.88.0.11"
 # 2.4M parameters, of which the steps themselves send next to nothing.
 SETTINGS = (
     "model.vocab_size=50304 model.n_embd=48 train.context_length=2 train.global_batch_size=10 train.fragments=64 "
-    "train.optim.name=muon train.optim.accum_steps=1"
+    "train.optim.name=muon train.optim.accum_steps=1 log.eval_interval=8 log.eval_steps=1 log.checkpoint_interval=1000"
 )
 METHODS = {"gossip": "", "streaming": "train.backend=diloco train.streaming=true"}
 
@@ -31,6 +34,7 @@ METHODS = {"gossip": "", "streaming": "train.backend=diloco train.streaming=true
 MODEL = 2
 RESTART = 0.5
 RESTART_WITH_PROBE = 1.25
+EVALUATION = 0.1
 
 # After every training step, the worker records its process id and the bytes that its machine has received and sent.
 # Then it sleeps, so that it does not starve the processes that are starting. A machine that has waited in the lobby
@@ -39,10 +43,28 @@ COUNT_BYTES = """
 def has_note(name):
     return os.path.exists(os.path.join(os.environ["DECENT_JOIN_NOTES"], name))
 
+def count_bytes(direction):
+    return int(open(f"/sys/class/net/eth0/statistics/{direction}_bytes").read())
+
 def record_bytes(pid):
-    counters = [open(f"/sys/class/net/eth0/statistics/{name}_bytes").read().strip() for name in ("rx", "tx")]
     with open("traffic", "a") as file:
-        print(pid, *counters, file=file)
+        print(pid, count_bytes("rx"), count_bytes("tx"), file=file)
+
+def record_evaluations():
+    import contextlib, decent.run.evaluation as evaluation
+
+    @contextlib.contextmanager
+    def model_to_score(run, log, model, step, original=evaluation.model_to_score):
+        model.wait()  # The exchange in flight belongs to the step.
+        run.world.barrier()
+        before = count_bytes("tx")
+        with original(run, log, model, step) as consensus_distance:
+            yield consensus_distance
+        with open("evaluations", "a") as file:
+            print(step, count_bytes("tx") - before, file=file)
+
+    evaluation.model_to_score = model_to_score
+    sys.modules["__main__"].model_to_score = model_to_score
 
 def record_step(*_):
     if has_note("is_training"):
@@ -53,6 +75,7 @@ def start_recording(event, arguments):
     if event == "import" and arguments[0] == "decent.run.start" and "RANK" in os.environ:
         from torch.optim.optimizer import register_optimizer_step_post_hook
         register_optimizer_step_post_hook(record_step)
+        record_evaluations()
         if not has_note("has_trained"):
             record_bytes(0)
 
@@ -80,6 +103,35 @@ def bytes_of_last_restart(machine):
     _, received_before, sent_before = records[first - 1]
     _, received, sent = records[first]
     return received - received_before, sent - sent_before
+
+
+def cool_down(first, command):
+    """Pause the run on the first machine, and resume it for 12 steps of decay. Return the number of its last step."""
+    first.send("INT")
+    first.exit_code()
+    n_steps = first.steps[-1] + 12
+    first.start(f"{command} train.n_steps={n_steps} train.lr_schedule.name=wsd train.lr_schedule.decay_steps=12")
+    return n_steps
+
+
+def assert_same_result(machines, n_steps, n_parameters, *, scored):
+    """Check that only the last evaluation has sent the model, and that all machines have the same best one."""
+    first_model = torch.load(machines[0].directory / "log/ours/best_model.pth", weights_only=True)
+    for machine in machines:
+        run_dir = machine.directory / "log/ours"
+        assert_equal(torch.load(run_dir / "best_model.pth", weights_only=True), first_model)
+        assert machine.output.splitlines()[-1].endswith("sample log/ours")
+
+        *earlier, last = map(json.loads, (run_dir / "metrics.jsonl").read_text().splitlines())
+        assert {metrics["scored"] for metrics in earlier} == {scored}
+        assert (last["step"], last["scored"]) == (n_steps, "mean")
+
+        lines = (machine.directory / "evaluations").read_text().splitlines()
+        *sent_earlier, sent_last = (int(line.split()[1]) / n_parameters for line in lines)
+        print(
+            f"{machine.directory.name} sent up to {max(sent_earlier):.3f} in evaluations, and {sent_last:.2f} at last"
+        )
+        assert max(sent_earlier) < EVALUATION
 
 
 @pytest.mark.timeout(1500)
@@ -134,7 +186,11 @@ def test_every_change_takes_one_restart_and_sends_a_model_only_to_those_without(
         first.start(lead)
         expect("crash of the first", machines, receivers=(first,), overhead=RESTART_WITH_PROBE)
 
+        n_steps = cool_down(first, lead)
+        assert [machine.exit_code() for machine in machines] == [0] * 5
+
     assert excess == []
+    assert_same_result(machines, n_steps, n_parameters, scored="global" if method == "streaming" else "replicas")
     assert not any("Traceback" in machine.output for machine in machines)
 
     # No step is repeated. After a crash, the witness may skip the few that another survivor had completed.

@@ -3,7 +3,6 @@
 import json
 import re
 from functools import partial
-from itertools import pairwise
 
 import pytest
 
@@ -24,7 +23,7 @@ def evaluated_steps(machine):
 
 
 @pytest.mark.timeout(600)
-def test_machines_see_the_run_and_evaluate_rarely(launcher, tmp_path):
+def test_machines_see_the_run_and_evaluate_without_averaging(launcher, tmp_path):
     follow = f"{JOIN} {FIRST_ADDRESS} data_dir={launcher.corpus}"
     lead = f"{JOIN} {FIRST_ADDRESS} {launcher.config} data_dir={launcher.corpus} {SETTINGS}"
 
@@ -63,6 +62,7 @@ def test_machines_see_the_run_and_evaluate_rarely(launcher, tmp_path):
 
     steps = evaluated_steps(first)[:2]
     assert steps == evaluated_steps(slow)[:2]
-    assert all(later - earlier > 10 for earlier, later in pairwise([0, *steps]))
-    assert "the evaluation interval is" in with_three
-    assert "Saved checkpoint step-000000005" in with_three
+    assert steps == [5, 10]
+    assert "evaluations score each worker's own replica" in with_three
+    assert "Optimizer: " in with_three
+    assert "Optimizer: " not in with_two

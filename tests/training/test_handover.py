@@ -1,9 +1,7 @@
 """Changes of members under `decent join`: what each machine starts from, and how many bytes that takes."""
 
-import os
 import re
 import shutil
-from typing import NamedTuple
 
 import pytest
 import torch
@@ -13,89 +11,11 @@ from decent.run.checkpoint.format import checkpoint_name
 from decent.run.checkpoint.handover import MAX_MISSED_STEPS, WARMUP_STEPS
 from tests.support.checkpoints import assert_equal, assert_means
 from tests.support.faults import CRASH, at_call, on_rank
-from tests.support.launcher import ROOT, free_port
+from tests.support.friends import Friends
+from tests.support.launcher import ROOT
 from tests.support.samples import FILES, write_corpus
 
 pytestmark = [pytest.mark.fault, pytest.mark.linux]
-
-SETTINGS = (
-    "log.run_name=ours log.eval_interval=1000 log.eval_steps=1 log.keep_checkpoints=9 model.n_embd=128 "
-    "train.global_batch_size=12 train.lr_schedule.name=constant train.optim.name=muon train.comm_dtype=int8 "
-    "train.fragments=2"
-)
-
-# Each worker stores the state with which it begins its first step, and the bytes that it has received for it.
-UNDER_JOIN = """
-import decent.run.job, torch
-from pathlib import Path
-from tests.multirank.workers import bytes_received
-machine = Path(next(argument for argument in argv[::-1] if argument.startswith("log_dir="))[8:])
-(machine / "notes").mkdir(parents=True, exist_ok=True)
-os.environ["DECENT_JOIN_NOTES"] = f"{machine}/notes"
-os.environ["TORCHELASTIC_USE_AGENT_STORE"] = "False"
-
-def open_run(run, *args, original=decent.run.job.Run.open):
-    run.received_before = bytes_received()  # The link has been measured by now.
-    return original(run, *args)
-decent.run.job.Run.open = open_run
-
-def plan_batches(run, model, dataset, autocast, optimizer, original=decent.run.job.Run.plan_batches):
-    plan = original(run, model, dataset, autocast, optimizer)
-    received = bytes_received() - run.received_before
-    state = {"model": model.module.state_dict(), "optimizer": optimizer.state_dict()["state"]}
-    settings = (str(getattr(model, "comm_dtype", None)), getattr(model, "fragments", None))
-    torch.save((model.step, state, received, settings), machine.parent / f"start{run.world.rank}")
-    return plan
-decent.run.job.Run.plan_batches = plan_batches
-"""
-
-
-class Started(NamedTuple):
-    step: int
-    state: dict
-    received_bytes: int
-    settings: tuple
-
-    @property
-    def bytes_per_parameter(self):
-        return self.received_bytes / sum(tensor.numel() for tensor in self.state["model"].values())
-
-
-class Friends:
-    """Machines named by one letter, each with its own disk. The workers run as if `decent join` had started them."""
-
-    def __init__(self, launcher, directory, *overrides):
-        self.launcher = launcher
-        self.directory = directory
-        self.overrides = (*SETTINGS.split(), *overrides)
-
-    def train(self, machines, *overrides, until, workers=1, first="", code=0, **options):
-        """Train up to a step, and return how each rank started."""
-        for owner in self.directory.glob("*/ours/owner.json"):
-            os.utime(owner, (0, 0))
-        for start in self.directory.glob("start*"):
-            start.unlink()
-
-        self.run = self.launcher.run(
-            *self.overrides,
-            *overrides,
-            f"train.n_steps={until}",
-            n=workers * len(machines),
-            nodes=len(machines),
-            log_dirs=[self.directory / name for name in machines],
-            first=f"{UNDER_JOIN}os.environ['MASTER_PORT'] = '{free_port()}'\n{first}",
-            timeout_s=25,
-            code=code,
-            **options,
-        )
-        return [Started(*torch.load(path)) for path in sorted(self.directory.glob("start*"))]
-
-    def saved(self, machine, step, *, emergency=False):
-        """Return the states of a checkpoint on a machine's disk."""
-        name = checkpoint_name(step, emergency=emergency)
-        paths = sorted((self.directory / machine / "ours/checkpoint").glob(f"{name}/worker-*.pt"))
-        states = [state for state in map(torch.load, paths) if "model" in state]
-        return [{"model": state["model"], "optimizer": state["parts"]["optimizer"]["state"]} for state in states]
 
 
 @pytest.fixture(scope="module")
@@ -320,14 +240,18 @@ def test_damage_on_one_disk_does_not_set_the_same_members_back(friends, file):
 
 
 @pytest.mark.parametrize("averaging_s", [1, 1000])
-def test_slow_evaluation_follows_a_checkpoint_and_is_announced_to_the_agent(friends, averaging_s):
+def test_slow_mean_follows_a_checkpoint_and_is_announced_to_the_agent(friends, averaging_s):
     watch = f"""
 decent.run.job.estimate_averaging_s = lambda *_: {averaging_s}
-decent.run.joined.plan_evaluations = lambda *_: None
+decent.run.job.is_mean_affordable = lambda *_: True
 def distance(model, original=decent.DecentDP.consensus_distance):
     print("note:", (machine / "notes/is_evaluating").exists(), file=sys.stderr)
     return original(model)
 decent.DecentDP.consensus_distance = distance
+def step(*args, original=decent.DecentDP.mix):
+    assert not (machine / "notes/is_evaluating").exists()
+    original(*args)
+decent.DecentDP.mix = step
 """
     friends.train("abc", "log.eval_interval=3", "log.checkpoint_interval=1000", until=8, first=watch)
 
@@ -335,7 +259,6 @@ decent.DecentDP.consensus_distance = distance
     assert bool(friends.saved("a", 6)) == is_slow
     assert re.findall(r"note: (.*)", friends.run.errors[0]) == [str(is_slow)] * 2
     assert ("takes about 17 min" in friends.run.errors[0]) == is_slow
-    assert not (friends.directory / "a/notes/is_evaluating").exists()
 
 
 def test_replaced_topology_is_logged(launcher, tmp_path):

@@ -68,3 +68,10 @@ def test_without_a_readable_file_the_first_machine_decides(disks, text):
     if text:
         (first / "join.json").write_text(text)
     assert steps_after_joining(second, lead(first)) == [10, 20]
+
+
+def test_first_machine_with_an_empty_directory_takes_nobody_back(disks):
+    first, second = disks
+    shutil.rmtree(first)
+    first.mkdir()
+    assert steps_after_joining(second, lead(first)) == [10, 20, 25]

@@ -88,3 +88,13 @@ def test_member_that_drops_out_must_be_admitted_again(monkeypatch):
 def test_machines_with_one_host_name_differ_by_their_disks(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     assert identify_machine("log") == identify_machine(tmp_path / "log") != identify_machine("other")
+
+
+def test_first_machine_without_a_checkpoint_waits_for_the_only_copy_without_a_limit(monkeypatch):
+    for name in ("SETTLE_S", "PATIENCE_S"):
+        monkeypatch.setattr(f"decent.join.lobby.{name}", 0)
+
+    for is_empty in (True, False):
+        waiting_room = Lobby({}, is_empty=is_empty)
+        waiting_room.receive(Visitor(machine_id="friend", saved_step=700))
+        assert waiting_room.admit_when_complete(is_run_waiting=True) != is_empty

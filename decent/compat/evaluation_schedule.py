@@ -1,23 +1,25 @@
-"""Spacing the evaluations of a `decent join` run, so that they take about 5% of its time.
+"""Spacing the evaluations of a `decent join` run for edited copies of train.py, which always average the whole model.
 
-An evaluation averages the whole model over all machines, which takes many minutes on a slow link. So when one is due by
-log.eval_interval, it is put off until training has run for 19 times its pause since the last one. The pause is that of
-the last evaluation. Before this process has made one, it is estimated from the bandwidth and the time of a step.
+That takes many minutes on a slow link. So when an evaluation is due by log.eval_interval, it is put off until training
+has run for 19 times its pause since the last one. The pause is that of the last evaluation. Before this process has
+made one, it is estimated from the bandwidth and the time of a step.
 """
 
 import math
 
 from loguru import logger
 
+from decent.errors import SetupError
 from decent.ranks.launch import Note, Notes
 from decent.ranks.link_probe import Connection
 from decent.ranks.world import World
 from decent.run import Config
+from decent.run.job import Run
 from decent.run.reporting.run_log import RunLog
+from decent.run.scoring import SLOW_AVERAGING_S, estimate_averaging_s
 
 _TIME_FRACTION = 0.05
 _TOLERANCE = 0.1  # Steps vary, so an evaluation may come earlier by this fraction of its interval.
-SLOW_AVERAGING_S = 60  # An evaluation that sends for longer counts as slow.
 _FORWARD_FRACTION = 1 / 3  # of the time of a training step
 
 
@@ -86,14 +88,6 @@ class EvaluationSchedule:
         return sum(int(setup.get(f"{split}_sequences", at_most)) for split in ("val", "train")) / batch_size
 
 
-def estimate_averaging_s(world: World, cfg: Config, log: RunLog, slowest: Connection | None) -> float:
-    """Return how long it takes to average the model over all ranks, by a ring all-reduce in float32."""
-    if slowest is None or cfg.train.backend_facts.replicas_are_equal:
-        return 0.0
-    n_bytes = 4 * log.gpt.num_params(non_embedding=False)
-    return 2 * (world.world_size - 1) / world.world_size * n_bytes / slowest.bytes_per_s
-
-
 def plan_evaluations(world: World, cfg: Config, log: RunLog, slowest: Connection | None) -> EvaluationSchedule | None:
     """Return the schedule, or None if the first machine's command line fixes the interval. A collective."""
     is_fixed = world.all_gather(Notes.of(world).read(Note.HAS_EVAL_INTERVAL))[0]
@@ -105,3 +99,42 @@ def plan_evaluations(world: World, cfg: Config, log: RunLog, slowest: Connection
         f"{_TIME_FRACTION:.0%} of the time; for a fixed interval, pass log.eval_interval on the first machine"
     )
     return EvaluationSchedule(world, cfg, log, slowest)
+
+
+# --- Members of Run ---
+
+
+def evaluation_is_due(self: Run, step: int) -> bool:
+    """Return whether to evaluate after this step. All ranks must ask after the same steps."""
+    schedule = _schedule_of(self)
+    return self.cfg.evaluates_after(step) if schedule is None else schedule.is_due(step)
+
+
+def _lacks_evaluation(self: Run) -> bool:
+    """Return whether the model must be evaluated before this process's first step. A collective."""
+    if self._state.early_stopping.patience:
+        raise SetupError("this train.py cannot stop early: remove train.patience, or use this version's train.py")
+
+    log = self._state.log
+    step = log._at_start.step
+    schedule = _schedule_of(self)
+    if not self.needs_evaluation or schedule is None or not 0 < step < self.cfg.train.n_steps:
+        return self.needs_evaluation
+
+    was_interrupted = log.last.get("step", 0) < step and self.cfg.evaluates_after(step)
+    return schedule.is_due(step) if was_interrupted else schedule.allows_initial_evaluation
+
+
+lacks_evaluation = property(_lacks_evaluation)
+
+
+def _schedule_of(run: Run) -> EvaluationSchedule | None:
+    """Return the run's schedule, if it has one. The first call is a collective."""
+    state = vars(run._state)
+    if "evaluation_schedule" not in state:
+        is_joined = run.members is not None
+        slowest = run.world.slowest_connection
+        state["evaluation_schedule"] = (
+            plan_evaluations(run.world, run.cfg, run._state.log, slowest) if is_joined else None
+        )
+    return state["evaluation_schedule"]

@@ -1,12 +1,12 @@
-"""decent/run/evaluation_schedule.py, on a simulated clock."""
+"""decent/compat/evaluation_schedule.py, on a simulated clock."""
 
 from types import SimpleNamespace
 
 import pytest
 
 from config import load_config
+from decent.compat.evaluation_schedule import EvaluationSchedule
 from decent.ranks.link_probe import Connection
-from decent.run.evaluation_schedule import EvaluationSchedule
 from decent.run.reporting.clock import Reading
 
 GPT2_PARAMETERS = 124_000_000

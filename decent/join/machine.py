@@ -1,0 +1,23 @@
+"""The description of one machine of `decent join`, which its command gives to its agent."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+from decent.join.history import History
+from decent.join.lobby import Lobby, Visitor
+from decent.ranks.launch import Notes
+
+
+@dataclass(frozen=True)
+class Machine:
+    """This machine's place in a run."""
+
+    address: str
+    first_address: str
+    is_first: bool
+    n_workers: int
+    notes: Notes
+    visitor: Visitor = field(default_factory=Visitor)  # how another machine has introduced itself
+    lobby: Lobby = field(default_factory=lambda: Lobby({}))  # Only the first machine's has visitors.
+    history: History | None = None
+    before_start: Callable[[], object] = lambda: None  # runs once while the first machine's workers are held

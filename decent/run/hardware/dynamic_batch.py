@@ -1,0 +1,39 @@
+"""Compiling a model once for every batch size, and for every arrangement of islands.
+
+Under `decent join` both change with the members, and all machines would wait for each new graph. Fixed runs keep their
+static shapes, which allow slightly faster kernels.
+"""
+
+import torch
+from torch import Tensor, nn
+
+MIN_DYNAMIC_BATCH_SIZE = 2  # torch.compile gives a batch of one sequence a graph of its own.
+
+
+class DynamicBatch:
+    """Marks the batch dimension of a backend's inputs as dynamic, before they reach the compiled module inside.
+
+    Attributes:
+        doubles_single_sequences: whether a batch of one is computed as two equal sequences, which have the same mean
+            loss and gradient. A device that only ever takes one at a time does without.
+    """
+
+    def __init__(self, backend: nn.Module) -> None:
+        self.doubles_single_sequences = True
+        backend.register_forward_pre_hook(self._mark_inputs)
+
+        # Under DDP, the compiler would split the graph, so that an island's all-reduce overlaps with backward.
+        torch._dynamo.config.optimize_ddp = False
+
+    def _mark_inputs(self, _backend: nn.Module, inputs: tuple[object, ...]) -> tuple[object, ...]:
+        has_targets = len(inputs) > 1 and isinstance(inputs[1], Tensor)
+        may_double = self.doubles_single_sequences and has_targets  # Without them, the caller wants the logits.
+        return tuple(_mark(x, may_double=may_double) if isinstance(x, Tensor) and x.ndim > 1 else x for x in inputs)
+
+
+def _mark(batch: Tensor, *, may_double: bool) -> Tensor:
+    """Return a copy with a dynamic first dimension. A view would tie the graph to the shape of its base."""
+    n_copies = MIN_DYNAMIC_BATCH_SIZE if may_double and len(batch) == 1 else 1
+    copy = torch.cat([batch] * n_copies)
+    torch._dynamo.maybe_mark_dynamic(copy, 0)
+    return copy

@@ -1,0 +1,150 @@
+"""A `decent join` run on slow links, to its end: what is scored, what a restart prints, and who gets the model."""
+
+import json
+
+import pytest
+import torch
+
+from decent.ranks.launch import Note, Notes
+from tests.support.checkpoints import assert_equal
+from tests.support.faults import at_call, fill_disk, is_rank
+from tests.support.friends import Friends
+from tests.support.samples import FILES
+
+pytestmark = [pytest.mark.fault, pytest.mark.linux]
+
+METHODS = {
+    "replicas": (),
+    "global": ("train.backend=diloco", "train.streaming=true", "train.comm_dtype=auto"),
+}
+
+# The probe reports a link of 20 kB/s, on which averaging would take over a minute.
+SLOW_LINK = """
+import decent.run.reporting.members as members
+def measure(*args, original=members.measure_connections):
+    return {pair: link._replace(bytes_per_s=2e4) for pair, link in original(*args).items()}
+members.measure_connections = measure
+"""
+
+# The last evaluation comes out worst, so that an earlier one is the best.
+SPOIL_THE_MEAN = """
+import decent.run.job
+def save_if_best(run, step, loss, original=decent.run.job.Run.save_if_best):
+    original(run, step, loss + (step == run.cfg.train.n_steps))
+decent.run.job.Run.save_if_best = save_if_best
+"""
+
+
+def disk(friends, machine):
+    run_dir = friends.directory / machine / "ours"
+    metrics = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+    return metrics, torch.load(run_dir / "best_model.pth", weights_only=True)
+
+
+@pytest.mark.parametrize("scored", METHODS)
+def test_evaluations_score_what_the_machines_hold_and_all_end_with_the_first_ones_model(launcher, tmp_path, scored):
+    keys = (*METHODS[scored], "log.eval_interval=3", "train.shares=equal")
+    fast = Friends(launcher, tmp_path / "fast", *keys)
+    fast.train("abc", until=9, first=SLOW_LINK.replace("2e4", "1e12"))
+    slow = Friends(launcher, tmp_path / "slow", *keys)
+    slow.train("abc", until=9, first=SLOW_LINK + SPOIL_THE_MEAN)
+
+    expected, _ = disk(fast, "a")
+    metrics, best = disk(slow, "a")
+    assert [record["scored"] for record in expected] == ["mean"] * 3
+    assert [record["scored"] for record in metrics] == [scored, scored, "mean"]
+    assert "From step 3 on, evaluations score" in slow.run.errors[1]
+
+    # Scoring another model does not disturb the training.
+    assert metrics[-1]["val_loss"] == expected[-1]["val_loss"]
+    assert metrics[1]["val_loss"] != expected[1]["val_loss"]
+    assert metrics[1]["consensus_distance"] == pytest.approx(expected[1]["consensus_distance"], rel=0.15)
+
+    best_step = min(metrics[:-1], key=lambda record: record["val_loss"])["step"]
+    assert (best["step"], best["scored"]) == (best_step, scored)
+    [own] = slow.saved("a", best_step)
+    is_own_replica = torch.equal(best["model"]["wte.weight"], own["model"]["wte.weight"])
+    assert is_own_replica == (scored == "replicas")
+    for machine in "bc":
+        assert_equal(disk(slow, machine)[1], best)
+    assert ("Sending the run's best model" in slow.run.errors[0]) == (scored == "replicas")
+
+
+def test_evaluation_that_may_stop_the_run_early_takes_the_mean(launcher, tmp_path):
+    friends = Friends(launcher, tmp_path, "log.eval_interval=2", "train.patience=2", "train.lr_schedule.lr=0")
+    friends.train("ab", until=20, first=SLOW_LINK.replace("2e4", "2e5"))
+    metrics, _ = disk(friends, "b")
+    assert metrics[-1]["step"] < 20
+    assert (metrics[-2]["scored"], metrics[-1]["scored"]) == ("replicas", "mean")
+    assert Notes(tmp_path / "b/notes").read(Note.HAS_FINISHED) == 0
+
+
+def test_loop_of_c57b9ca_still_puts_off_its_evaluations(launcher, tmp_path):
+    friends = Friends(launcher, tmp_path, "log.eval_interval=3")
+    friends.train("ab", until=9, first=SLOW_LINK, train_py=FILES / "c57b9ca/train.py")
+    metrics, _ = disk(friends, "b")
+    assert [(record["step"], record["scored"]) for record in metrics] == [(9, "mean")]
+    assert "the evaluation interval is" in friends.run.errors[0]
+
+
+def test_machine_that_missed_the_end_gets_the_model_and_a_restart_repeats_no_setting(launcher, tmp_path):
+    friends = Friends(launcher, tmp_path)
+    friends.train("ab", until=3)
+    assert "Optimizer: " in friends.run.errors[0]
+
+    friends.train("a", until=20)
+    output = friends.run.errors[0]
+    assert [label for label in ("Optimizer: ", "Parameters: ", "Global batch: ") if label in output] == []
+    assert "Per rank: batch size 12" in output
+    assert "Length: 20 steps" in output
+
+    friends.train("ab", until=20)
+    assert_equal(disk(friends, "b"), disk(friends, "a"))
+    assert friends.run.errors[1].splitlines()[-1].endswith(f"sample {tmp_path}/b/ours")
+
+
+def test_full_disk_at_the_end_fails_only_its_own_machine(launcher, tmp_path):
+    friends = Friends(launcher, tmp_path, "log.eval_interval=2")
+    friends.train("ab", until=4, first=at_call(4, "DecentDP.mix", fill_disk(max_file_bytes=10**5), when=is_rank(1)))
+    assert [Notes(tmp_path / machine / "notes").read(Note.HAS_FINISHED) for machine in "ab"] == [0, 1]
+    assert "was not saved to" in friends.run.errors[1]
+    assert [disk(friends, machine)[1]["step"] for machine in "ab"] == [4, 2]
+    assert "To generate text" in friends.run.errors[0].splitlines()[-1]
+
+
+def test_steps_that_are_replaced_get_a_warning_on_all_machines(launcher, tmp_path):
+    friends = Friends(launcher, tmp_path)
+    friends.train("abc", until=3)
+    friends.train("b", until=9)
+    friends.train("b", until=16)
+    friends.train("a", until=30)
+
+    friends.train("abc", until=31)
+    for output in friends.run.errors:
+        [warning] = [line for line in output.splitlines() if "are replaced" in line]
+        assert "Steps 4 to 16," in warning
+
+
+COUNT_GRAPHS = """
+import atexit, sys, torch
+from torch._dynamo.testing import CompileCounter
+counter = CompileCounter()
+torch.compile = lambda function, original=torch.compile, **options: original(function, backend=counter, **options)
+atexit.register(lambda: print(counter.frame_count, "graphs", file=sys.stderr))
+"""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("workers", [1, 2])
+def test_batches_of_any_size_share_one_graph_and_train_as_without_compilation(launcher, tmp_path, workers):
+    """The micro-batches have one to three sequences."""
+    keys = ("train.shares=[7,3]", "train.micro_batch_size=3", "train.global_batch_size=10", "train.island_size=node")
+    losses = []
+    for compiles in ("false", "true"):
+        friends = Friends(launcher, tmp_path / compiles, *keys, f"train.compile={compiles}", "model.n_embd=16")
+        friends.train("ab", until=3, workers=workers, first=COUNT_GRAPHS)
+        losses.append(disk(friends, "a")[0][-1]["val_loss"])
+
+    # One is the test of the compiler, one is for training, and one for evaluating.
+    assert [output.splitlines()[-1] for output in friends.run.errors] == ["3 graphs"] * 2 * workers
+    assert losses[1] == pytest.approx(losses[0], rel=1e-3)
