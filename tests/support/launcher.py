@@ -23,6 +23,7 @@ from typing import Any
 import numpy as np
 
 from tests.support.fork_server import ForkServer, Worker
+from tests.support.machine import skip_unless_git_checkout
 
 ROOT = Path(__file__).resolve().parents[2]
 TRAIN_PY = ROOT / "train.py"
@@ -267,7 +268,8 @@ def finish(place: Path, *processes: "subprocess.Popen[str]") -> Run:
 
 def copy_checkout(destination: Path) -> None:
     """Copy the files that git tracks to a new directory."""
-    tracked = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True)
+    skip_unless_git_checkout(ROOT)
+    tracked = subprocess.run(["git", "ls-files"], cwd=ROOT, capture_output=True, text=True, check=True)
     for name in tracked.stdout.splitlines():
         (destination / name).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(ROOT / name, destination / name)

@@ -8,6 +8,7 @@ import sys
 import pytest
 
 from tests.support.launcher import ROOT
+from tests.support.machine import skip_without_mock_gpu
 
 EXPECTED_WAITS = {
     "decent/run/reporting/run_log.py: _check_loss",  # in every tenth step
@@ -22,6 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.timeout(300)]
 
 
 def run_on_fake_gpu(launcher, dtype, *keys, **env):
+    skip_without_mock_gpu()
     program = [sys.executable, "-W", "ignore", ROOT / "tests/pretended_gpu/run.py", launcher.place(), dtype]
     arguments = [launcher.config, f"data_dir={launcher.corpus}", "train.amp=true", *keys]
     run = subprocess.run([*program, *arguments], capture_output=True, text=True, env=os.environ | env)
