@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Runs the tests that need at least one GPU, and prints a short report to paste into a bug report. That takes an
-# estimated ten minutes. Exits with code 2 if there is no GPU. Arguments go to pytest.
+# estimated 20 minutes. Exits with code 2 if there is no GPU. Arguments go to pytest.
 #   bash scripts/test_gpu.sh
 #   bash scripts/test_gpu.sh -k "itself or simulation"
 set -euo pipefail

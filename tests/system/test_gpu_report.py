@@ -1,4 +1,4 @@
-"""Runs a part of tests/gpu on the mock GPU, so that its report works for the first user who has a real one."""
+"""Runs a part of tests/gpu on the mock GPU, so that it works for the first user who has a real one."""
 
 import re
 import subprocess
@@ -7,44 +7,29 @@ import sys
 import pytest
 
 from tests.support.launcher import ROOT
+from tests.support.machine import skip_without_mock_gpu
 
-# Gives a mock GPU to pytest's process and to each worker that should see one, and shrinks GPT-2.
-ON_MOCK = """
-import sys
-from tests.pretended_gpu import values
-load = f"from tests.pretended_gpu import values; values.load({str(values.build('cuda'))!r})"
-exec(load)
-import pytest, torch
-values.plug_in("cuda")
-torch.cuda.get_device_name = lambda *_: "NVIDIA GeForce RTX 4090"
-
-from tests.gpu import report
-from tests.support import launcher
-report.GPT2_KEYS += ("model.n_layers=1", "model.n_heads=2", "model.n_embd=8", "train.context_length=2")
-report.GPT2_KEYS += ("train.compile=false", "train.amp=false", "train.micro_batch_size=30")
-
-def open_launcher(folder, original=launcher.open_launcher):
-    return original(folder, first=load)
-launcher.open_launcher = open_launcher
-
-PLUG_IN = "from tests.pretended_gpu import values; values.plug_in('cuda'); import torch; torch.cuda._sleep = int\\n"
-def run(self, *keys, env=None, first="", original=launcher.Launcher.run, **options):
-    return original(self, *keys, env=env, first=PLUG_IN + first if env else first, **options)
-launcher.Launcher.run = run
-
-sys.exit(pytest.main(["-m", "gpu", "--tb=short", "tests/gpu", "-k", sys.argv[1]]))
-"""
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 
-@pytest.mark.slow
-@pytest.mark.timeout(400)
-@pytest.mark.usefixtures("cuda_launcher")  # It skips the test where the mock cannot be built.
-def test_report_has_versions_gpus_outcomes_and_the_step_time():
-    command = [sys.executable, "-c", ON_MOCK, "gpt2 or more_gpus or another"]
+def run_on_mock(selection):
+    """Run the tests that match an expression of pytest's -k, require that they pass, and return the report."""
+    skip_without_mock_gpu()
+    command = [sys.executable, "-m", "tests.pretended_gpu.gpu_tests", "-k", selection]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stdout + done.stderr
+    return done.stdout.rpartition("bug report")[2]
 
-    report = done.stdout.rpartition("bug report")[2]
+
+def test_recommended_settings_are_tested():
+    report = run_on_mock("recommended or compiled_islands or desktops")
+    assert "passed  recommended_method_matches_cpus" in report
+    assert "passed  compiled_islands_match_cpus" in report
+    assert "passed  configuration_for_desktops_matches_cpus" in report
+
+
+def test_report_has_versions_gpus_outcomes_and_the_step_time():
+    report = run_on_mock("gpt2 or more_gpus or another")
     assert re.search(r"torch 2\.\d+.*, NCCL 2\.", report)
     assert "1 x NVIDIA GeForce RTX 4090" in report
     assert re.search(r"\d+ ms per step of 30 sequences \(predicted \d+\)", report)
