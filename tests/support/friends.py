@@ -1,5 +1,6 @@
 """Workers that run as if `decent join` had started them, but fork from the launcher's server and need no agent."""
 
+import json
 import os
 from typing import NamedTuple
 
@@ -14,10 +15,25 @@ SETTINGS = (
     "train.fragments=2"
 )
 
+# The keys of each method, by the model that its evaluations score on a slow link.
+KEYS_BY_SCORED_MODEL = {
+    "replicas": (),
+    "global": ("train.backend=diloco", "train.streaming=true", "train.comm_dtype=auto"),
+}
+
+# The probe reports a link of 20 kB/s, on which averaging would take over a minute.
+SLOW_LINK = """
+import decent.run.reporting.members as members
+def measure(*args, original=members.measure_connections):
+    return {pair: link._replace(bytes_per_s=2e4) for pair, link in original(*args).items()}
+members.measure_connections = measure
+"""
+
 # Each worker stores the state with which it begins its first step, and the bytes that it has received for it.
 UNDER_JOIN = """
 import decent.run.job, torch
 from pathlib import Path
+from decent.run.checkpoint.storage import map_tensors
 from tests.multirank.workers import bytes_received
 machine = Path(next(argument for argument in argv[::-1] if argument.startswith("log_dir="))[8:])
 (machine / "notes").mkdir(parents=True, exist_ok=True)
@@ -33,6 +49,7 @@ def plan_batches(run, model, dataset, autocast, optimizer, original=decent.run.j
     plan = original(run, model, dataset, autocast, optimizer)
     received = bytes_received() - run.received_before
     state = {"model": model.module.state_dict(), "optimizer": optimizer.state_dict()["state"]}
+    state = map_tensors(torch.Tensor.cpu, state)
     settings = (str(getattr(model, "comm_dtype", None)), getattr(model, "fragments", None))
     torch.save((model.step, state, received, settings), machine.parent / f"start{run.world.rank}")
     return plan
@@ -86,3 +103,10 @@ class Friends:
         paths = sorted((self.directory / machine / "ours/checkpoint").glob(f"{name}/worker-*.pt"))
         states = [state for state in map(torch.load, paths) if "model" in state]
         return [{"model": state["model"], "optimizer": state["parts"]["optimizer"]["state"]} for state in states]
+
+
+def disk(friends, machine):
+    """Return the metrics and the best model on a machine's disk."""
+    run_dir = friends.directory / machine / "ours"
+    metrics = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
+    return metrics, torch.load(run_dir / "best_model.pth", weights_only=True)

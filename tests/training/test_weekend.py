@@ -1,30 +1,20 @@
 """A `decent join` run on slow links, to its end: what is scored, what a restart prints, and who gets the model."""
 
-import json
+import shutil
 
 import pytest
 import torch
 
 from decent.ranks.launch import Note, Notes
+from decent.run.checkpoint.pretrained import read_model
+from decent.run.checkpoint.storage import read_index
+from scripts.common.run_files import read_run
 from tests.support.checkpoints import assert_equal
 from tests.support.faults import at_call, fill_disk, is_rank
-from tests.support.friends import Friends
-from tests.support.samples import FILES
+from tests.support.friends import KEYS_BY_SCORED_MODEL, SLOW_LINK, Friends, disk
+from tests.support.samples import FILES, write_corpus
 
 pytestmark = [pytest.mark.fault, pytest.mark.linux]
-
-METHODS = {
-    "replicas": (),
-    "global": ("train.backend=diloco", "train.streaming=true", "train.comm_dtype=auto"),
-}
-
-# The probe reports a link of 20 kB/s, on which averaging would take over a minute.
-SLOW_LINK = """
-import decent.run.reporting.members as members
-def measure(*args, original=members.measure_connections):
-    return {pair: link._replace(bytes_per_s=2e4) for pair, link in original(*args).items()}
-members.measure_connections = measure
-"""
 
 # The last evaluation comes out worst, so that an earlier one is the best.
 SPOIL_THE_MEAN = """
@@ -35,15 +25,9 @@ decent.run.job.Run.save_if_best = save_if_best
 """
 
 
-def disk(friends, machine):
-    run_dir = friends.directory / machine / "ours"
-    metrics = [json.loads(line) for line in (run_dir / "metrics.jsonl").read_text().splitlines()]
-    return metrics, torch.load(run_dir / "best_model.pth", weights_only=True)
-
-
-@pytest.mark.parametrize("scored", METHODS)
+@pytest.mark.parametrize("scored", KEYS_BY_SCORED_MODEL)
 def test_evaluations_score_what_the_machines_hold_and_all_end_with_the_first_ones_model(launcher, tmp_path, scored):
-    keys = (*METHODS[scored], "log.eval_interval=3", "train.shares=equal")
+    keys = (*KEYS_BY_SCORED_MODEL[scored], "log.eval_interval=3", "train.shares=equal")
     fast = Friends(launcher, tmp_path / "fast", *keys)
     fast.train("abc", until=9, first=SLOW_LINK.replace("2e4", "1e12"))
     slow = Friends(launcher, tmp_path / "slow", *keys)
@@ -123,6 +107,23 @@ def test_steps_that_are_replaced_get_a_warning_on_all_machines(launcher, tmp_pat
     for output in friends.run.errors:
         [warning] = [line for line in output.splitlines() if "are replaced" in line]
         assert "Steps 4 to 16," in warning
+
+
+def test_disks_that_3c6701d_left_open_and_resume(launcher, tmp_path):
+    shutil.copytree(FILES / "3c6701d", tmp_path, dirs_exist_ok=True)
+    write_corpus(tmp_path / "data")
+    run_dir = tmp_path / "b/ours"
+    model = read_model(run_dir)
+    assert "step 6, validation loss 3.3933 (one worker's replica" in model.description
+    assert len(model.read_weights()["wpe.weight"]) == 12
+    assert [record["step"] for record in read_run(run_dir).evaluations] == [0, 3, 4, 6, 8]
+
+    sizes = "model.n_embd=8 model.vocab_size=32 train.context_length=8 train.shares=equal".split()
+    friends = Friends(launcher, tmp_path, f"data_dir={tmp_path}/data", "init_from=./base.pth", *sizes)
+    saved = [friends.saved(machine, 8) for machine in "ab"]
+    for started, [state] in zip(friends.train("ab", until=9), saved, strict=True):
+        assert_equal(dict(started.state["model"]), dict(state["model"]))
+    assert list(read_index(run_dir / "checkpoint/step-000000009").about["ancestry"].values()) == [0, 4, 8, 9]
 
 
 COUNT_GRAPHS = """
