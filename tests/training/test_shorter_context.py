@@ -87,6 +87,12 @@ def test_later_stage_may_use_a_longer_context(launcher, base):
     assert_keeps_positions(launcher.run(f"checkpoint={tuned.dir}", "train.n_steps=14", code=0), base)
 
 
+def test_unused_positions_are_not_counted_as_parameters(launcher, base):
+    runs = (launcher.compare_with(f"init_from={base}"), launcher.compare_with())
+    tuned, from_scratch = ([line.partition("] ")[2] for line in run.log if "Parameters:" in line] for run in runs)
+    assert tuned == from_scratch != []
+
+
 def test_unused_positions_do_not_change_the_batches(base):
     cfg = ModelConfig(n_layers=1, n_heads=2, n_embd=16, vocab_size=VOCAB_SIZE)
     cut = GPT(cfg, CONTEXT_LENGTH)
