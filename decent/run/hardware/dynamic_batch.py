@@ -1,8 +1,10 @@
 """Compiling a model once for every batch size, and for every arrangement of islands.
 
 Under `decent join` both change with the members, and all machines would wait for each new graph. Fixed runs keep their
-static shapes, which allow slightly faster kernels.
+static shapes. `python -m decent bench dynamic-batch` measures the difference.
 """
+
+from typing import TypeGuard
 
 import torch
 from torch import Tensor, nn
@@ -28,12 +30,16 @@ class DynamicBatch:
     def _mark_inputs(self, _backend: nn.Module, inputs: tuple[object, ...]) -> tuple[object, ...]:
         has_targets = len(inputs) > 1 and isinstance(inputs[1], Tensor)
         may_double = self.doubles_single_sequences and has_targets  # Without them, the caller wants the logits.
-        return tuple(_mark(x, may_double=may_double) if isinstance(x, Tensor) and x.ndim > 1 else x for x in inputs)
+        return tuple(mark_batch(x, may_double=may_double) if _is_batch(x) else x for x in inputs)
 
 
-def _mark(batch: Tensor, *, may_double: bool) -> Tensor:
+def mark_batch(batch: Tensor, *, may_double: bool = False) -> Tensor:
     """Return a copy with a dynamic first dimension. A view would tie the graph to the shape of its base."""
     n_copies = MIN_DYNAMIC_BATCH_SIZE if may_double and len(batch) == 1 else 1
     copy = torch.cat([batch] * n_copies)
     torch._dynamo.maybe_mark_dynamic(copy, 0)
     return copy
+
+
+def _is_batch(x: object) -> TypeGuard[Tensor]:
+    return isinstance(x, Tensor) and x.ndim > 1
