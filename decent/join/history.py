@@ -3,7 +3,7 @@
 Workers resume from the newest state on any disk, so that a crash of the first machine loses nothing. To go back on
 purpose, its user removes checkpoints there. The file tells the two cases apart, because it names the newest checkpoint
 that the disk had. Every machine learns of such a *rollback* before it next enters, however late that is, and sets its
-later checkpoints aside.
+later checkpoints and best model aside.
 """
 
 from collections.abc import Mapping
@@ -15,8 +15,10 @@ from loguru import logger
 from pydantic import BaseModel
 
 from decent.files.atomic import log_write_errors, new_file
+from decent.run.checkpoint.best_model import read_score, set_aside_best_after
 from decent.run.checkpoint.resume import set_aside_after
 from decent.run.checkpoint.storage import list_checkpoints, step_of
+from decent.run.reporting import ending
 
 _FILE_NAME = "join.json"
 
@@ -56,11 +58,12 @@ class History:
             self.rollbacks[datetime.now(UTC).isoformat()] = step
 
     def follow_rollbacks(self, rollbacks: Mapping[str, int]) -> None:
-        """On another machine: set aside the checkpoints that the run has abandoned in this machine's absence."""
+        """On another machine: set aside what the run has abandoned in this machine's absence."""
         missed_steps = [step for time, step in rollbacks.items() if time not in self.rollbacks]
         self.rollbacks |= rollbacks  # After a takeover, the new first machine may know fewer.
         if missed_steps:
             set_aside_after(self._run_dir / "checkpoint", min(missed_steps))
+            set_aside_best_after(self._run_dir, min(missed_steps))
             self.save()
 
     def save(self) -> None:
@@ -70,6 +73,10 @@ class History:
             self._saved = record
             with log_write_errors(_FILE_NAME), new_file(self._run_dir / _FILE_NAME) as file:
                 file.write(record.model_dump_json(indent=2).encode())
+
+    def log_result(self) -> None:
+        """Log which model this disk holds, for a command that ends although its workers have not said so."""
+        ending.log_model(self._run_dir, read_score(self._run_dir), {}, step=self.newest_step(), is_finished=False)
 
     def newest_step(self) -> int:
         """Return the step of the newest checkpoint on this disk, or 0."""

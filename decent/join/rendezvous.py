@@ -37,6 +37,8 @@ BEAT_S: float = 1
 POLL_S = 0.1  # between two reads of the store while nobody trains
 MEMBER_POLL_S = 1  # the same for the other machines while their workers run, whose links have better things to carry
 
+LATE_LIMIT_S: float = 360  # for a machine that is alive, but does not ask for a place. Saving may take five minutes.
+
 # A machine that has waited this long names those that are not waiting, and repeats that now and then.
 NAME_AFTER_S: float = 20
 NAME_INTERVAL_S: float = 120
@@ -125,12 +127,10 @@ class Rounds(RendezvousHandler):
 
     def num_nodes_waiting(self) -> int:
         """Return a number above 0 if the workers must restart. The agent asks ten times a second."""
-        if self._machine.notes.read(Note.HAS_FINISHED) is not None:
+        if self._machine.notes.read(Note.HAS_FINISHED):
             return 0
-
         if self._machine.is_first:
-            n_waiting = len(self.waiting())
-            return n_waiting + sum(sighting.presence.has_left for sighting in self._sightings_of_members())
+            return len(self.waiting()) + self._count_missing_members()
 
         if time.monotonic() > self._polled_s + MEMBER_POLL_S:
             self._read_round()
@@ -173,10 +173,20 @@ class Rounds(RendezvousHandler):
 
     # Forming a round.
 
+    def _count_missing_members(self) -> int:
+        """Return how many members have left, or have fallen silent while the workers start.
+
+        Workers that train notice a lost machine by themselves. Those that are still connecting would wait for it.
+        """
+        if self._machine.notes.read(Note.IS_TRAINING):
+            return sum(sighting.presence.has_left for sighting in self._sightings_of_members())
+        return len(set(self._round.ids[1:]) - self._look().keys())
+
     def _lead_next_round(self) -> None:
         """Wait for the members and for the machines that the lobby has admitted, and begin a round with all who ask."""
         ended = self._round.model_copy(update={"is_over": True})
         self._write_round(ended)
+        deadline_s = time.monotonic() + LATE_LIMIT_S
 
         while True:
             present = self._look()
@@ -185,6 +195,11 @@ class Rounds(RendezvousHandler):
             admitted = {visitor.key for visitor in self._machine.lobby.admitted()}
             late_newcomers = admitted - {presence.visitor.key for presence in asking.values()}
             if not late_members and not late_newcomers:
+                break
+
+            if time.monotonic() > deadline_s:
+                names = " and ".join(present[id_].visitor.name for id_ in late_members) or "the newcomers"
+                logger.warning(f"The run continues without {names}, after waiting for {LATE_LIMIT_S:g} s")
                 break
             time.sleep(POLL_S)
 
@@ -225,20 +240,26 @@ class Rounds(RendezvousHandler):
         named_s = -math.inf
         with suppress(dist.DistError):
             while not self._is_stopped.wait(BEAT_S):
+                # Telling who waits takes some watching, which begins well before a line is due.
                 waited_s = self._presence.waited_s
-                if waited_s < NAME_AFTER_S / 4 or time.monotonic() < named_s + NAME_INTERVAL_S - NAME_AFTER_S:
+                watch_s = NAME_AFTER_S / 2
+                due_in_s = max(NAME_AFTER_S - waited_s, named_s + NAME_INTERVAL_S - time.monotonic())
+                if due_in_s > 1.5 * watch_s:
                     continue
 
-                self._look()
-                now_s = time.monotonic()
-                late = [
-                    sighting.presence.visitor.name
-                    for sighting in self._sightings_of_members()
-                    if now_s > sighting.waiting_s + NAME_AFTER_S / 2 and not sighting.presence.has_left
-                ]
-                if late and waited_s >= NAME_AFTER_S and now_s >= named_s + NAME_INTERVAL_S:
+                late = self._find_members_not_waiting(watch_s)
+                if late and due_in_s <= 0:
                     logger.info(f"Waiting for {' and '.join(late)}, for {waited_s:,.0f} s so far")
-                    named_s = now_s
+                    named_s = time.monotonic()
+
+    def _find_members_not_waiting(self, watch_s: float) -> list[str]:
+        """Return the names of the members whose time of waiting has not changed for watch_s."""
+        self._look()
+        return [
+            sighting.presence.visitor.name
+            for sighting in self._sightings_of_members()
+            if time.monotonic() > sighting.waiting_s + watch_s and not sighting.presence.has_left
+        ]
 
     # The store.
 

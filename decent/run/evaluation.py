@@ -31,8 +31,8 @@ def model_to_score(run: Run, log: RunLog, model: Backend, step: int) -> Generato
 
     That is the exact mean of all ranks' models, unless averaging would take too long: see scoring.py.
     """
-    can_afford_mean = run.can_afford_mean(step)
-    if can_afford_mean or not isinstance(model, EvaluatesLocally):
+    takes_mean = run.decide_on_mean(step)
+    if takes_mean or not isinstance(model, EvaluatesLocally):
         log.report_scored(step, "mean")
         with run.evaluating(step), model.averaged():
             yield model.consensus_distance()

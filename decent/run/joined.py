@@ -23,6 +23,7 @@ from decent.run.checkpoint.ancestry import Ancestry, ancestry_of, warn_of_replac
 from decent.run.checkpoint.best_model import BestModel
 from decent.run.checkpoint.final_model import share_best_model
 from decent.run.checkpoint.format import CheckpointIndex, Metadata
+from decent.run.checkpoint.manager import Checkpoints
 from decent.run.checkpoint.pretrained import sizes_of
 from decent.run.elastic import RunFacts, describe_program
 from decent.run.hardware.device import find_host_micro_batch_limit
@@ -125,21 +126,27 @@ class JoinedMembership:
     def restarts_after_stop(self) -> bool:
         return not self.notes.read(Note.IS_LEAVING)
 
-    def finish(self, world: World, best_model: BestModel, run_dir: Path, *, saved: bool, saved_here: bool) -> int:
-        """Give all machines the best model. One that cannot save fails alone, and through its agent."""
+    def share_result(self, world: World, best_model: BestModel, checkpoints: Checkpoints | None) -> str | None:
         self.notes.write(Note.IS_EVALUATING)  # A newcomer would restart the workers in the middle of the transfer.
-        has_model = share_best_model(world, best_model, run_dir)
+        error = share_best_model(world, best_model)
+        if checkpoints:
+            checkpoints.keep_received_start()
+        return error
 
-        has_result = world.all_gather(not world.is_writer or (saved_here and has_model))
+    def finish(self, world: World, *, saved: bool, has_result_here: bool) -> int:
+        """Return 0 in any case: a machine that lacks the result fails alone, and through its agent."""
+        has_result = world.all_gather(has_result_here or not world.is_writer)
         if world.local_rank == 0:
-            self.notes.write(Note.HAS_FINISHED, 0 if all(has_result[rank] for rank in world.node_ranks) else 1)
+            if not all(has_result[rank] for rank in world.node_ranks):
+                self.notes.write(Note.LACKS_RESULT)
+            self.notes.write(Note.HAS_FINISHED)
         world.barrier()  # No agent may see its workers end before all agents know that the run has finished.
         return 0
 
     def advise_removal(self, hosts: str, includes_first: bool) -> str:
         if includes_first:
             return "press Ctrl-C on all machines, and resume the run with a faster one as the first machine"
-        return f"press Ctrl-C in `decent join` on {hosts}, and the others continue"
+        return f"press Ctrl-C in `join` on {hosts}, and the others continue"
 
     def stop_restarts(self) -> None:
         """Do nothing: the agent reads Note.GAVE_UP."""

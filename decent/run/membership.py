@@ -18,6 +18,7 @@ from decent.run import Config, elastic
 from decent.run.checkpoint import resume
 from decent.run.checkpoint.best_model import BestModel
 from decent.run.checkpoint.format import CheckpointIndex, Metadata
+from decent.run.checkpoint.manager import Checkpoints
 from decent.run.hardware.load_balance import advise_restart
 from decent.run.hardware.micro_batch import RunPass
 from decent.run.interfaces import LanguageModel
@@ -85,11 +86,16 @@ class Membership(Protocol):
         """Return whether the signal that has stopped these workers is known to be one for a restart."""
         ...
 
-    def finish(self, world: World, best_model: BestModel, run_dir: Path, *, saved: bool, saved_here: bool) -> int:
+    def share_result(self, world: World, best_model: BestModel, checkpoints: Checkpoints | None) -> str | None:
+        """Complete the disks that have missed a part of a finished run. Return this rank's error, if any."""
+        ...
+
+    def finish(self, world: World, *, saved: bool, has_result_here: bool) -> int:
         """End a run that has finished, and return this worker's exit code.
 
         Args:
-            saved, saved_here: whether the last step has been saved on all disks, and whether on this one.
+            saved: whether the last step has been saved on all disks.
+            has_result_here: whether this disk holds that step and the best model.
         """
         ...
 
@@ -151,7 +157,10 @@ class FixedMembership:
     def restarts_after_stop(self) -> bool:
         return False
 
-    def finish(self, world: World, best_model: BestModel, run_dir: Path, *, saved: bool, saved_here: bool) -> int:
+    def share_result(self, world: World, best_model: BestModel, checkpoints: Checkpoints | None) -> str | None:
+        return None
+
+    def finish(self, world: World, *, saved: bool, has_result_here: bool) -> int:
         if saved:
             return 0
 

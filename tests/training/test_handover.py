@@ -252,6 +252,10 @@ def step(*args, original=decent.DecentDP.mix):
     assert not (machine / "notes/is_evaluating").exists()
     original(*args)
 decent.DecentDP.mix = step
+def finish(run, original=decent.run.job.Run.finish, **options):
+    print("note at the end:", (machine / "notes/is_evaluating").exists(), file=sys.stderr)
+    return original(run, **options)
+decent.run.job.Run.finish = finish
 """
     friends.train("abc", "log.eval_interval=3", "log.checkpoint_interval=1000", until=8, first=watch)
 
@@ -259,6 +263,7 @@ decent.DecentDP.mix = step
     assert bool(friends.saved("a", 6)) == is_slow
     assert re.findall(r"note: (.*)", friends.run.errors[0]) == [str(is_slow)] * 2
     assert ("takes about 17 min" in friends.run.errors[0]) == is_slow
+    assert re.findall(r"note at the end: (.*)", friends.run.errors[0]) == [str(is_slow)]
 
 
 def test_replaced_topology_is_logged(launcher, tmp_path):

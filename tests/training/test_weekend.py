@@ -1,6 +1,7 @@
 """A `decent join` run on slow links, to its end: what is scored, what a restart prints, and who gets the model."""
 
 import shutil
+import signal
 
 import pytest
 import torch
@@ -10,7 +11,7 @@ from decent.run.checkpoint.pretrained import read_model
 from decent.run.checkpoint.storage import read_index
 from scripts.common.run_files import read_run
 from tests.support.checkpoints import assert_equal
-from tests.support.faults import at_call, fill_disk, is_rank
+from tests.support.faults import at_call, fill_disk, is_rank, send_signal
 from tests.support.friends import KEYS_BY_SCORED_MODEL, SLOW_LINK, Friends, disk
 from tests.support.samples import FILES, write_corpus
 
@@ -60,7 +61,7 @@ def test_evaluation_that_may_stop_the_run_early_takes_the_mean(launcher, tmp_pat
     metrics, _ = disk(friends, "b")
     assert metrics[-1]["step"] < 20
     assert (metrics[-2]["scored"], metrics[-1]["scored"]) == ("replicas", "mean")
-    assert Notes(tmp_path / "b/notes").read(Note.HAS_FINISHED) == 0
+    assert Notes(tmp_path / "b/notes").read(Note.HAS_FINISHED)
 
 
 def test_loop_of_c57b9ca_still_puts_off_its_evaluations(launcher, tmp_path):
@@ -86,12 +87,22 @@ def test_machine_that_missed_the_end_gets_the_model_and_a_restart_repeats_no_set
     assert_equal(disk(friends, "b"), disk(friends, "a"))
     assert friends.run.errors[1].splitlines()[-1].endswith(f"sample {tmp_path}/b/ours")
 
+    # Its disk now tells that the run has finished, also if it takes the run over.
+    [started] = friends.train("b", until=20)
+    assert started.step == 20
+
+
+def test_sigusr1_does_not_pass_for_the_end_of_the_run(launcher, tmp_path):
+    first = at_call(2, "DecentDP.mix", send_signal(signal.SIGUSR1), when=is_rank(1))
+    Friends(launcher, tmp_path).train("ab", until=50, first=first, code=128 + signal.SIGUSR1)
+
 
 def test_full_disk_at_the_end_fails_only_its_own_machine(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, "log.eval_interval=2")
     friends.train("ab", until=4, first=at_call(4, "DecentDP.mix", fill_disk(max_file_bytes=10**5), when=is_rank(1)))
-    assert [Notes(tmp_path / machine / "notes").read(Note.HAS_FINISHED) for machine in "ab"] == [0, 1]
-    assert "was not saved to" in friends.run.errors[1]
+    assert [Notes(tmp_path / machine / "notes").read(Note.LACKS_RESULT) for machine in "ab"] == [None, True]
+    assert "was not saved to" in friends.run.errors[1].splitlines()[-1]
+    assert (tmp_path / "b/notes/has_finished").stat().st_size == 0  # A full disk has room for it.
     assert [disk(friends, machine)[1]["step"] for machine in "ab"] == [4, 2]
     assert "To generate text" in friends.run.errors[0].splitlines()[-1]
 

@@ -5,34 +5,44 @@ The files differ if a machine has missed evaluations, or if the best evaluation 
 
 import socket
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
-from loguru import logger
 
 from decent.errors import first_line
 from decent.files.atomic import new_file
 from decent.ranks.collectives import PIECE_BYTES, Hop, checksum, plan_transfers, send_along_
 from decent.ranks.transfer_log import log_transfer
 from decent.ranks.world import World
-from decent.run.checkpoint.best_model import FILE_NAME, BestModel, Score, read_best_model
+from decent.run.checkpoint.best_model import BestModel, Score, read_best_model
 
 
-def share_best_model(world: World, best_model: BestModel, run_dir: Path) -> bool:
-    """Send the run's best model to the disks that lack it. Return False if this rank could not save it. A collective.
+class _Version(NamedTuple):
+    """The identity of a best model. A gossip worker's replica has the same score as the others."""
+
+    val_loss: float
+    step: int
+    checksum: int
+
+
+def share_best_model(world: World, best_model: BestModel) -> str | None:
+    """Send the run's best model to the disks that lack it. Return this rank's error, if any. A collective.
 
     That is the first machine's, unless another has a lower loss, from an evaluation that the first one has missed.
     """
-    path = run_dir / FILE_NAME
-    per_rank = world.all_gather((_describe(best_model, path), world.is_writer, socket.gethostname()))
-    files = {rank: file for rank, (file, _, _) in enumerate(per_rank) if file is not None}
-    if not files:
-        return True
+    path = best_model.path
+    own = _identify(best_model, path)
+    versions = {rank: _Version(*version) for rank, version in enumerate(world.all_gather(own)) if version}
+    if not versions:
+        return None
 
-    source = min(files, key=lambda rank: Score(*files[rank][0]).val_loss)
-    writers = [rank for rank, (_, is_writer, _) in enumerate(per_rank) if is_writer]
-    receivers = [rank for rank in writers if files.get(rank) != files[source]]
+    source = min(versions, key=lambda rank: versions[rank].val_loss)
+    best = versions[source]
+    lacks_it = world.is_writer and own != best
+    hosts = world.all_gather(socket.gethostname() if lacks_it else None)
+    receivers = [rank for rank, host in enumerate(hosts) if host is not None]
     if not receivers:
-        return True
+        return None
 
     # Each receiver gets the file from the source, or from a receiver that has it by then.
     involved = [source, *receivers]
@@ -44,40 +54,39 @@ def share_best_model(world: World, best_model: BestModel, run_dir: Path) -> bool
     if world.rank in receivers:
         content = bytearray(n_bytes)
 
-    hosts = " and ".join(per_rank[rank][2] for rank in receivers)
-    report_progress = log_transfer(f"the run's best model to {hosts}", n_bytes)
+    names = " and ".join(filter(None, hosts))
+    report_progress = log_transfer(f"the run's best model to {names}", n_bytes)
     message = torch.frombuffer(content or bytearray(1), dtype=torch.uint8)
     for start in range(0, n_bytes, PIECE_BYTES):
         send_along_(hops, message[start : start + PIECE_BYTES], world)
         report_progress(start + PIECE_BYTES)
 
-    if world.rank not in receivers:
-        return True
-    return _save(content, path, best_model, score=Score(*files[source][0]))
+    if not lacks_it:
+        return None
+    return _save(content, path, best_model, score=Score(best.step, best.val_loss))
 
 
-def _describe(best_model: BestModel, path: Path) -> tuple[tuple[int, float], int] | None:
-    """Return the score of this rank's file and the checksum of its weights, or None if it has no sound file."""
-    if best_model.score is None:
+def _identify(best_model: BestModel, path: Path) -> _Version | None:
+    """Return the version of this rank's file, or None if it has no sound one."""
+    score = best_model.score
+    if score is None:
         return None
     try:
-        step, val_loss = best_model.score
-        return (step, val_loss), checksum(read_best_model(path)["model"].values())
+        return _Version(score.val_loss, score.step, checksum(read_best_model(path)["model"].values()))
     except Exception:  # It has been removed or damaged since, so this disk gets another's.
         best_model.score = None
         return None
 
 
-def _save(content: bytearray, path: Path, best_model: BestModel, *, score: Score) -> bool:
+def _save(content: bytearray, path: Path, best_model: BestModel, *, score: Score) -> str | None:
     try:
         with new_file(path) as file:
             file.write(content)
     except OSError as error:
-        logger.error(
+        return (
             f"The run's best model, of step {score.step}, was not saved to {path}: {first_line(error)}. Make room for "
             f"{len(content) / 1e6:,.0f} MB, and then repeat this machine's command and the first machine's"
         )
-        return False
 
     best_model.score = score
-    return True
+    return None

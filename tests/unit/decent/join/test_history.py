@@ -4,6 +4,7 @@ import os
 import shutil
 
 import pytest
+import torch
 
 from decent.join.history import History
 from decent.run.checkpoint.format import INDEX, checkpoint_name
@@ -75,3 +76,11 @@ def test_first_machine_with_an_empty_directory_takes_nobody_back(disks):
     shutil.rmtree(first)
     first.mkdir()
     assert steps_after_joining(second, lead(first)) == [10, 20, 25]
+
+
+@pytest.mark.parametrize(("best_step", "name"), [(20, "best_model.pth"), (30, "best_model-step-30.pth")])
+def test_best_model_of_abandoned_steps_is_set_aside(tmp_path, best_step, name):
+    train(tmp_path, 20, 30)
+    torch.save({"step": best_step, "val_loss": 1.0}, tmp_path / "best_model.pth")
+    assert steps_after_joining(tmp_path, {"yesterday": 20}) == [20]
+    assert [path.name for path in tmp_path.glob("*.pth")] == [name]

@@ -104,9 +104,26 @@ def test_silent_member_is_dropped_and_may_return(group):
     assert first.num_nodes_waiting() == 0
 
 
+def test_member_that_vanishes_while_the_workers_start_ends_the_round(group):
+    group.silence_limit_s = 1
+    first, _, b = three_in_a_round(group)
+    b.stop(has_left=False)
+    wait_until(first.num_nodes_waiting)
+
+    group.notes["first"].write(Note.IS_TRAINING)  # From here on, the workers would notice it by themselves.
+    assert first.num_nodes_waiting() == 0
+
+
+def test_member_that_is_alive_but_never_asks_is_dropped_in_the_end(group, monkeypatch, logged):
+    three_in_a_round(group)
+    monkeypatch.setattr(rendezvous, "LATE_LIMIT_S", 0.3)
+    assert group.begin_round("a") == [(0, 2), (1, 2)]
+    assert "continues without b" in logged[-1]
+
+
 def test_machine_that_asks_too_late_learns_that_the_run_has_finished(group):
     first, _, b = three_in_a_round(group)
-    group.notes["first"].write(Note.HAS_FINISHED, 0)
+    group.notes["first"].write(Note.HAS_FINISHED)
     b.stop(has_left=True)
     group.add("late")
     asked = group.ask("late")
