@@ -54,7 +54,6 @@ class Entrant(Section):
     tune_each_choice: bool = False  # for choices whose best learning rates differ, such as optimizers
     lr: Positive | Annotated[list[Positive], Field(min_length=1)] | None = None  # replaces the race's list
     warmup: Positive | None = None  # replaces the race's list
-    seeds: Annotated[list[Seed], Field(min_length=1)] | None = None  # replaces the race's list
 
     def _find_conflicts(self) -> Iterator[str]:
         if self.tuning_steps is not None and len(self.tuning_steps) != len(self.choices):
@@ -103,7 +102,7 @@ class PacedRace(Section):
         """Return the runs that are reported for a tuned variant."""
         best, _ = self._tune(arm, results)
         trials = []
-        for seed in arm.seeds or self.seeds:
+        for seed in self.seeds:
             on_network = self._full_run(arm, best, results, seed=seed, timed=True)
             if self.timed or on_network in results:  # The network does not change the loss after a given step.
                 trials.append(on_network)

@@ -113,13 +113,12 @@ def test_choices_can_be_compared_at_their_own_best_rates(plan, runs, monkeypatch
         'choices = ["train.optim.name=muon", "train.optim.name=adamw"]',
         "lr = [0.0005, 0.002, 0.008, 0.016]",
         f"tune_each_choice = {tune_each_choice}",
-        "seeds = [23]",
     ]
     plan.write_text(PLAN + "\n".join(keys))
     experiments.run_plan(plan)
 
     reported = [train for trial, train in runs if trial.workers == 1 and train.seed != 1]
-    assert [(train.optim.name, train.lr_schedule.lr, train.seed) for train in reported] == [(*winner, 23)]
+    assert {(train.optim.name, train.lr_schedule.lr) for train in reported} == {winner}
 
 
 def test_tuning_uses_what_auto_chose_on_the_link(plan, runs):
