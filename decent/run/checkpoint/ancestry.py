@@ -17,7 +17,7 @@ from loguru import logger
 from decent.ranks.world import World
 from decent.run.checkpoint import storage
 from decent.run.checkpoint.format import CheckpointIndex, DamagedCheckpoint
-from decent.run.checkpoint.handover import MAX_MISSED_STEPS
+from decent.run.checkpoint.handover import MAX_MISSED_STEPS, find_last_common_step
 
 Ancestry = dict[str, int]  # the ids of the starts that led to a state, oldest first, each with its last step that did
 
@@ -30,11 +30,6 @@ def ancestry_of(saved: CheckpointIndex | None) -> Ancestry:
         return {"none": 0}
     ancestry = saved.about.get("ancestry") or {saved.id[:12]: saved.step}
     return dict(list(ancestry.items())[-_MAX_STARTS:])
-
-
-def find_last_common_step(a: Ancestry, b: Ancestry) -> int | None:
-    """Return the last step that two states have in common, or None if that is unknown."""
-    return max((min(a[start], b[start]) for start in a.keys() & b.keys()), default=None)
 
 
 def warn_of_replaced_steps(world: World, folder: Path, chosen: CheckpointIndex) -> None:

@@ -18,7 +18,7 @@ from decent.run.checkpoint.best_model import BestModel, Score, read_best_model
 
 
 class _Version(NamedTuple):
-    """The identity of a best model. A gossip worker's replica has the same score as the others."""
+    """The identity of a best model. It needs a checksum, because gossip's replicas differ but share one score."""
 
     val_loss: float
     step: int
@@ -28,7 +28,8 @@ class _Version(NamedTuple):
 def share_best_model(world: World, best_model: BestModel) -> str | None:
     """Send the run's best model to the disks that lack it. Return this rank's error, if any. A collective.
 
-    That is the first machine's, unless another has a lower loss, from an evaluation that the first one has missed.
+    The run's best model is the first machine's, unless another machine holds one with a lower loss, from an evaluation
+    that the first machine has missed.
     """
     path = best_model.path
     own = _identify(best_model, path)
@@ -51,7 +52,7 @@ def share_best_model(world: World, best_model: BestModel) -> str | None:
 
     content = bytearray(path.read_bytes()) if world.rank == source else bytearray()
     n_bytes = world.all_gather(len(content))[source]
-    if world.rank in receivers:
+    if lacks_it:
         content = bytearray(n_bytes)
 
     names = " and ".join(filter(None, hosts))

@@ -47,10 +47,18 @@ def count_missed_steps(own: CheckpointIndex, newest: CheckpointIndex) -> float:
     if own.id == newest.id:
         return 0
 
-    own_lineage = own.about.get("lineage", {})
-    newest_lineage = newest.about.get("lineage", {})
-    common_steps = [min(own_lineage[start], newest_lineage[start]) for start in own_lineage.keys() & newest_lineage]
-    return max(own.step, newest.step) - max(common_steps, default=-math.inf)
+    common_step = find_last_common_step(own.about.get("lineage", {}), newest.about.get("lineage", {}))
+    if common_step is None:
+        return math.inf
+    return max(own.step, newest.step) - common_step
+
+
+def find_last_common_step(a: dict[str, int], b: dict[str, int]) -> int | None:
+    """Return the last step that two states have in common, or None if that is unknown.
+
+    Each argument maps the ids of the starts that led to a state to the last step that they contributed.
+    """
+    return max((min(a[start], b[start]) for start in a.keys() & b.keys()), default=None)
 
 
 def read_handover(
