@@ -1,5 +1,6 @@
 """The single record that stood for all kinds of start, and the functions that asked for the launcher themselves."""
 
+from pathlib import Path
 from typing import Any, NamedTuple
 
 from torch import nn
@@ -10,8 +11,10 @@ from decent.replica.flat import find_views
 from decent.run import Config
 from decent.run.checkpoint import handover as handovers
 from decent.run.checkpoint import transfer
+from decent.run.checkpoint.descent import MAX_MISSED_STEPS, Descent
 from decent.run.checkpoint.format import CheckpointIndex, Handover, WorkerState
 from decent.run.checkpoint.starts import ExactStart, HandoverStart, MeanStart
+from decent.run.directory import require_same_run
 from decent.run.membership import find_membership
 
 
@@ -58,6 +61,15 @@ def keeps_own_states(cfg: Config) -> bool:
 
 def tolerated_steps(cfg: Config) -> int | None:
     return handovers.missed_steps_limit(cfg) if keeps_own_states(cfg) else None
+
+
+def recent_lineage(saved: CheckpointIndex) -> dict[str, int]:
+    recent_starts = Descent.of(saved).recent_starts
+    return {start: step for start, step in recent_starts.items() if step >= saved.step - MAX_MISSED_STEPS}
+
+
+def require_no_other_run(run_dir: Path, run_id: str) -> None:
+    require_same_run(run_dir, Descent(run=run_id))
 
 
 def has_terminal(world: World) -> bool:

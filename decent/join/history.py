@@ -46,6 +46,11 @@ class History:
         self.members = dict(self._saved.members) if self._saved else {}
         self.rollbacks = dict(self._saved.rollbacks) if self._saved else {}
 
+    @property
+    def recorded_step(self) -> int:
+        """The step of the newest checkpoint when `decent join` last ran here."""
+        return self._saved.step if self._saved else 0
+
     def notice_rollback(self) -> None:
         """On the first machine: record a rollback if checkpoints have been removed, or if there is no file to tell."""
         step = self.newest_step()

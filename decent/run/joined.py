@@ -4,7 +4,6 @@ The workers are restarted at every change. They leave notes for their agent (dec
 """
 
 import time
-import uuid
 from dataclasses import replace
 from pathlib import Path
 
@@ -19,12 +18,12 @@ from decent.ranks.liveness import Liveness
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.checkpoint import transfer
-from decent.run.checkpoint.ancestry import Ancestry, ancestry_of, warn_of_replaced_steps
 from decent.run.checkpoint.best_model import BestModel
 from decent.run.checkpoint.final_model import share_best_model
-from decent.run.checkpoint.format import CheckpointIndex, Metadata
+from decent.run.checkpoint.format import CheckpointIndex
 from decent.run.checkpoint.manager import Checkpoints
 from decent.run.checkpoint.pretrained import sizes_of
+from decent.run.directory import read_descent
 from decent.run.elastic import RunFacts, describe_program
 from decent.run.hardware.device import find_host_micro_batch_limit
 from decent.run.hardware.dynamic_batch import DynamicBatch
@@ -32,6 +31,7 @@ from decent.run.hardware.micro_batch import RunPass, find_lasting_limit
 from decent.run.interfaces import LanguageModel
 from decent.run.progress import announce, remember_settings
 from decent.run.reporting.members import Members
+from decent.run.reporting.other_disks import warn_of_other_disks
 
 _WAIT_REPORT_S = 1
 
@@ -49,8 +49,6 @@ class JoinedMembership:
         self._attempt = Attempt(self.notes)
         self.has_terminal = world.local_rank == 0
         self.members: Members | None = None
-        self._start_id = ""
-        self._ancestry: Ancestry = {}
 
     def begin(self, world: World) -> None:
         if world.local_rank == 0:
@@ -70,6 +68,7 @@ class JoinedMembership:
         facts = RunFacts(
             name=name,
             run_id=run_id,
+            starts=read_descent(Path(cfg.log_dir) / name).starts,
             program=describe_program(),
             corpus=corpus,
             data_dir=str(Path(cfg.data_dir).resolve()),
@@ -94,10 +93,8 @@ class JoinedMembership:
             transfer.share_initial_weights_(world, gpt)
 
     def begin_at(self, world: World, folder: Path, saved: CheckpointIndex | None) -> None:
-        self._start_id = world.first(uuid.uuid4().hex[:12])
-        self._ancestry = ancestry_of(saved)
         if saved is not None:
-            warn_of_replaced_steps(world, folder, saved)
+            warn_of_other_disks(world, folder, saved)
 
     def prepare_batches(
         self, world: World, cfg: Config, model: Backend, *, try_pass: RunPass, optimizer: Optimizer | None
@@ -122,16 +119,13 @@ class JoinedMembership:
         assert self.members is not None, "gather() comes first"
         self.members.log_start(world, cfg.train.global_batch_size)
 
-    def describe_checkpoint(self, step: int) -> Metadata:
-        return {"ancestry": {**self._ancestry, self._start_id: step}}
-
     def restarts_after_stop(self) -> bool:
         return not self.notes.read(Note.IS_LEAVING)
 
     def share_result(self, world: World, best_model: BestModel, checkpoints: Checkpoints | None) -> str | None:
         self._attempt.enter(Phase.EVALUATING)  # A newcomer would restart the workers in the middle of the transfer.
         error = share_best_model(world, best_model)
-        if checkpoints:
+        if checkpoints:  # Otherwise the disk of a machine that has missed the end would pass for a paused run's.
             checkpoints.keep_received_start()
         return error
 

@@ -19,7 +19,7 @@ from decent.ranks.world import World
 from decent.run import Config, elastic
 from decent.run.checkpoint import resume
 from decent.run.checkpoint.best_model import BestModel
-from decent.run.checkpoint.format import CheckpointIndex, Metadata
+from decent.run.checkpoint.format import CheckpointIndex
 from decent.run.checkpoint.manager import Checkpoints
 from decent.run.hardware.load_balance import advise_restart
 from decent.run.hardware.micro_batch import RunPass
@@ -79,10 +79,6 @@ class Membership(Protocol):
 
     def begin_training(self, world: World, cfg: Config) -> None:
         """Log the members."""
-        ...
-
-    def describe_checkpoint(self, step: int) -> Metadata:
-        """Return further entries for the index of a checkpoint."""
         ...
 
     def restarts_after_stop(self) -> bool:
@@ -157,9 +153,6 @@ class FixedMembership:
 
     def begin_training(self, world: World, cfg: Config) -> None:
         """Do nothing: the launcher has chosen the workers."""
-
-    def describe_checkpoint(self, step: int) -> Metadata:
-        return {}
 
     def restarts_after_stop(self) -> bool:
         return False

@@ -29,8 +29,6 @@ def three_at_step_4(launcher, tmp_path_factory):
 def friends(launcher, three_at_step_4, tmp_path):
     """Provide the machines a, b and c, which have trained together up to step 4."""
     shutil.copytree(three_at_step_4, tmp_path, dirs_exist_ok=True)
-    for owner in tmp_path.glob("*/ours/owner.json"):  # Otherwise the copies would count as other runs.
-        owner.write_text(owner.read_text().replace(str(three_at_step_4), str(tmp_path)))
     return Friends(launcher, tmp_path)
 
 

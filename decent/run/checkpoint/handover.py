@@ -20,10 +20,10 @@ from loguru import logger
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.checkpoint import storage
+from decent.run.checkpoint.descent import MAX_MISSED_STEPS, Descent, find_last_common_step
 from decent.run.checkpoint.format import CheckpointIndex, DamagedCheckpoint, Handover, WorkerState
 from decent.run.checkpoint.starts import HandoverStart
 
-MAX_MISSED_STEPS = 10  # A replica that is behind pulls the others back, by its weight times the steps it has missed.
 WARMUP_STEPS = 20  # of a fresh optimizer's learning rate
 
 
@@ -31,12 +31,6 @@ def missed_steps_limit(cfg: Config) -> int:
     """Return how many steps a machine may have missed and still keep its state."""
     # Survivors of a crash may be one step apart. After more, repairing streaming's outer state costs more than a model.
     return 1 if cfg.train.backend_facts.streams else MAX_MISSED_STEPS
-
-
-def recent_lineage(saved: CheckpointIndex) -> dict[str, int]:
-    """Return the part of a checkpoint's lineage that can still matter to those that follow it."""
-    lineage = saved.about.get("lineage", {})
-    return {start: step for start, step in lineage.items() if step >= saved.step - MAX_MISSED_STEPS}
 
 
 def count_missed_steps(own: CheckpointIndex, newest: CheckpointIndex) -> float:
@@ -47,18 +41,10 @@ def count_missed_steps(own: CheckpointIndex, newest: CheckpointIndex) -> float:
     if own.id == newest.id:
         return 0
 
-    common_step = find_last_common_step(own.about.get("lineage", {}), newest.about.get("lineage", {}))
+    common_step = find_last_common_step(Descent.of(own).recent_starts, Descent.of(newest).recent_starts)
     if common_step is None:
         return math.inf
     return max(own.step, newest.step) - common_step
-
-
-def find_last_common_step(a: dict[str, int], b: dict[str, int]) -> int | None:
-    """Return the last step that two states have in common, or None if that is unknown.
-
-    Each argument maps the ids of the starts that led to a state to the last step that they contributed.
-    """
-    return max((min(a[start], b[start]) for start in a.keys() & b.keys()), default=None)
 
 
 def read_handover(

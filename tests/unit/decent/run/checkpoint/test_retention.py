@@ -41,6 +41,13 @@ def test_explosion_removes_no_earlier_checkpoint_and_permanent_ones_stay(kinds, 
     assert [candidate for candidate in reduce(save, recovered, after) if not candidate.is_permanent] == recovered
 
 
+def test_permanent_emergency_checkpoint_stays_unless_its_step_has_a_complete_one():
+    emergency = Candidate("step-1-left", False, is_emergency=True, is_permanent=True)
+    newest = Candidate("step-2", True)
+    assert select_obsolete([emergency, newest], 1) == []
+    assert select_obsolete([Candidate("step-1", True, is_permanent=True), emergency, newest], 1) == ["step-1-left"]
+
+
 def test_emergency_checkpoint_must_be_ahead_by_more_than_its_lag():
     def best(emergency_step, states_by_disk):
         complete = [LocalPart("step-100", 100, states, 10) for states in states_by_disk]
