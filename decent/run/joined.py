@@ -48,6 +48,7 @@ class JoinedMembership:
         self.notes = Notes.of(world)
         self._attempt = Attempt(self.notes)
         self.has_terminal = world.local_rank == 0
+        self.may_open_init_from = 0 in world.node_ranks  # Only the first machine has rank 0.
         self.members: Members | None = None
 
     def begin(self, world: World) -> None:

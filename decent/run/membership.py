@@ -34,6 +34,7 @@ class Membership(Protocol):
     notes: Notes  # for the launcher, and for the workers that it starts next
     members: Members | None  # the machines by name, once they have been gathered
     has_terminal: bool  # whether this rank's log goes to the terminal
+    may_open_init_from: bool  # whether this rank's own user has set that key
     admits_machines: bool  # whether others check themselves against this run before they join it
     counts_restarts: bool  # whether the launcher's count of restarts holds for the whole run
     has_tested_network: bool  # If so, a node that cannot be reached is an outage, and not a wrong setting.
@@ -109,6 +110,7 @@ class FixedMembership:
     They change only if the job is started again, or under torchrun with --max-restarts.
     """
 
+    may_open_init_from = True
     admits_machines = False
     counts_restarts = True
     has_tested_network = False

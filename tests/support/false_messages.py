@@ -2,7 +2,9 @@
 
 import os
 import sys
+import uuid
 from pathlib import Path
+from types import SimpleNamespace
 
 import decent.ranks.world
 from tests.support.faults import on_rank
@@ -17,6 +19,11 @@ def send_in_place_of(text, replacement):
     """Replace a text in all that this rank sends through its World."""
     encode = decent.ranks.world.encode
     decent.ranks.world.encode = lambda value: encode(value).replace(text.encode(), replacement.encode())
+
+
+def choose_random_names(name):
+    """Make this rank propose a name of its choice where the ranks agree on a random one."""
+    uuid.uuid4 = lambda: SimpleNamespace(hex=name)
 
 
 def report_access(directory, report):

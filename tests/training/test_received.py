@@ -6,8 +6,9 @@ import zipfile
 import pytest
 import torch
 
+from decent.ranks.launch import Note, Notes
 from tests.support.checkpoints import assert_equal
-from tests.support.false_messages import call_on_rank, fail_with, report_access, send_in_place_of
+from tests.support.false_messages import call_on_rank, choose_random_names, fail_with, report_access, send_in_place_of
 from tests.support.friends import Friends
 
 pytestmark = [pytest.mark.fault, pytest.mark.linux]
@@ -34,6 +35,35 @@ def train_watching(friends, machines, *overrides, rank, first="", **options):
     first += call_on_rank(rank, report_access, str(friends.directory / "private"), str(report))
     friends.train(machines, *overrides, until=4, first=first, **options)
     return report.read_text()
+
+
+@pytest.mark.parametrize("name", ["../private", "theirs"])
+def test_run_directory_is_the_one_that_this_machine_has_named(friends, name):
+    """The first machine says another name as its setting, in its note, and as that of its directory."""
+    Notes(friends.directory / "b/notes").remove(Note.RUN_NAME)
+    Notes(friends.directory / "a/notes").write(Note.HAS_TRAINED)
+    lie = call_on_rank(0, send_in_place_of, '"ours"', f'"{name}"')
+
+    assert train_watching(friends, "ab", rank=1, first=lie) == ""
+    assert {path.name for path in (friends.directory / "b").iterdir()} == {"ours", "notes"}
+    assert friends.saved("b", 4)
+
+
+def test_probe_for_a_shared_disk_stays_in_log_dir(friends):
+    lie = call_on_rank(0, choose_random_names, "./private/probe")
+
+    assert train_watching(friends, "ab", rank=1, first=lie, code=2) == ""
+    assert "private/probe" in friends.run.errors[1]
+
+
+def test_only_the_first_machine_opens_the_initial_model(friends):
+    private = friends.directory / "private"
+
+    assert train_watching(friends, "cd", f"init_from={private}", rank=1) == ""
+    first, friend = (torch.load(friends.directory / f"start{rank}")[1]["model"] for rank in range(2))
+    initial = torch.load(private / "best_model.pth", weights_only=True)["model"]
+    assert_equal(dict(friend), dict(first))
+    assert_equal(dict(friend), {name: tensor.bfloat16().float() for name, tensor in initial.items()})
 
 
 def test_name_of_a_checkpoint_cannot_be_a_path(friends):
