@@ -81,7 +81,7 @@ class History:
 
     def log_result(self) -> None:
         """Log which model this disk holds, for a command that ends although its workers have not said so."""
-        ending.log_model(self._run_dir, read_score(self._run_dir), {}, step=self.newest_step(), is_finished=False)
+        ending.log_model(self._run_dir, read_score(self._run_dir), step=self.newest_step())
 
     def newest_step(self) -> int:
         """Return the step of the newest checkpoint on this disk, or 0."""

@@ -10,6 +10,7 @@ from pathlib import Path
 from decent.errors import NonFiniteLoss
 from decent.run import Config
 from decent.run.checkpoint.best_model import Score
+from decent.run.reporting import advice
 
 
 @dataclass
@@ -37,11 +38,13 @@ class EarlyStopping:
 def require_finite(cfg: Config, run_dir: Path, loss: float, step: int) -> None:
     """Raise NonFiniteLoss if the loss is NaN or infinite, unless train.stop_on_nan is false."""
     if cfg.train.stop_on_nan and not math.isfinite(loss):
-        raise NonFiniteLoss(f"the loss is {loss} at step {step}, {explain_divergence(run_dir)}")
+        raise NonFiniteLoss(f"the loss is {loss} at step {step}, {explain_divergence(cfg, run_dir)}")
 
 
-def explain_divergence(run_dir: Path) -> str:
+def explain_divergence(cfg: Config, run_dir: Path) -> str:
+    """Return the end of the message with which a diverged run fails."""
+    command = advice.new_run(run_dir, *advice.with_lower_rate(cfg), suffix="-lower-lr")
     return (
-        f"so training stops; the checkpoints in {run_dir} are from earlier steps. "
-        "Try a lower train.lr_schedule.lr, more train.lr_schedule.warmup_steps, or train.amp=false"
+        f"so training stops; the checkpoints in {run_dir} are from earlier steps. A longer warmup or train.amp=false "
+        f"may help. To try a lower learning rate in a new run, {command}"
     )

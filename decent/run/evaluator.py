@@ -19,7 +19,8 @@ from decent.run.checkpoint.best_model import BestModel, Score
 from decent.run.checkpoint.data_position import DataCursor
 from decent.run.checkpoint.evaluation_setup import has_other_data, list_changes
 from decent.run.early_stopping import EarlyStopping, require_finite
-from decent.run.reporting.metrics import list_evaluated_steps
+from decent.run.reporting import ending
+from decent.run.reporting.metrics import read_val_losses
 from decent.run.reporting.run_log import RunLog
 from decent.runtime_model import is_mean_affordable
 
@@ -56,11 +57,14 @@ class Evaluator:
         self._cursor = cursor
         self._attempt = attempt
 
-        patience = getattr(cfg.train, "patience", None)  # An edited copy of an earlier config.py lacks the key.
-        self._early_stopping = EarlyStopping(patience)
+        self._early_stopping = EarlyStopping(cfg.train.patience)
         self._last_step: int | None = None  # of the last evaluation, which an earlier process may have made
+        self._best_saved_at_start: Score | None = None  # on any disk
         self._has_lost_best_model = False
         self._averaging_s = estimate_averaging_s(world, cfg, log, world.slowest_connection)
+
+        self._first_step = 0
+        self._was_interrupted = False  # The evaluation after the first step was due, but not completed.
 
         self._records_scored = records_scored
         self._scored: Scored = "mean"
@@ -70,6 +74,25 @@ class Evaluator:
     def is_slow(self) -> bool:
         """Return whether averaging the ranks' models takes minutes, in which they cannot stop for a signal."""
         return self._averaging_s > SLOW_AVERAGING_S
+
+    @property
+    def result(self) -> ending.Result:
+        """What the run has produced so far, for its closing lines."""
+        log = self._log
+        has_worked = log.step > self._first_step or self._was_interrupted
+        was_restarted = self._world.rank in (self._world.established_ranks or ())  # This command has trained before.
+
+        return ending.Result(
+            cfg=self._cfg,
+            run_dir=log.run_dir,
+            history=self._cursor.history,
+            step=log.step,
+            is_idle=not (has_worked or was_restarted),
+            saved=self.best_model.score,
+            unsaved=self._find_unsaved(),
+            last_val_loss=log.last.get("val_loss"),
+            gives_advice=self._world.rank == 0,
+        )
 
     def find_best_model(self, recorded_step: int | None) -> None:
         """Take up the best model in the directory, or set it aside if the run does not continue it.
@@ -87,16 +110,12 @@ class Evaluator:
 
     def resume(self, first_step: int) -> None:
         """Continue the evaluations on disk, once the log is running and the best model is found. A collective."""
-        last_step = self._log.last.get("step")
-        self._last_step = None if last_step is None else int(last_step)
+        self._begin_at(first_step)
+        self._resume_early_stopping()
+        self.is_due_at_start = self._world.first(self._is_due_at_start())  # Disks may differ.
 
-        scores = [Score(*score) for score in self._world.all_gather(self.best_model.score) if score]
-        self._early_stopping.best = min(scores, key=lambda score: score.val_loss, default=None)
-        if self._early_stopping.patience is not None:
-            steps = list_evaluated_steps(self._log.run_dir / "metrics.jsonl") if self._world.is_writer else []
-            self._early_stopping.evaluated_steps = set(self._world.first(steps))
-
-        self.is_due_at_start = self._world.first(self._is_due_before(first_step))  # Disks may differ.
+        if not self.is_finished(first_step):  # Otherwise the closing lines follow at once.
+            ending.warn_of_seen_validation(self.result)
 
     def is_due(self, step: int) -> bool:
         """Return whether to evaluate after this step."""
@@ -156,9 +175,37 @@ class Evaluator:
         since = self._log.since_evaluation
         return since.train_time_s / since.step if since.step else self._log.last.get("ms_per_step", 0.0) / 1e3
 
-    def _is_due_before(self, first_step: int) -> bool:
-        was_interrupted = (self._last_step or 0) < first_step and self.is_due(first_step)
-        if was_interrupted:
+    def _begin_at(self, first_step: int) -> None:
+        last_step = self._log.last.get("step")
+        self._last_step = None if last_step is None else int(last_step)
+        self._first_step = first_step
+        self._was_interrupted = (last_step or 0) < first_step and self.is_due(first_step)
+
+    def _resume_early_stopping(self) -> None:
+        """Give all ranks the best score on any disk, and the evaluations after it. A collective."""
+        scores = [Score(*score) for score in self._world.all_gather(self.best_model.score) if score]
+        best = min(scores, key=lambda score: score.val_loss, default=None)
+        self._early_stopping.best = self._best_saved_at_start = best
+        if best is None:
+            return
+
+        # Their losses are comparable, or the model would have been set aside. A lower one means that a write failed.
+        val_losses = read_val_losses(self._log.run_dir / "metrics.jsonl") if self._world.rank == 0 else []
+        for step, val_loss in self._world.all_gather(val_losses)[0]:
+            if best.step < step <= self._first_step:
+                self._early_stopping.record(step, val_loss)
+
+    def _find_unsaved(self) -> Score | None:
+        """Return the best score if writing its model has failed. A disk that has only missed it does not count."""
+        best = self._early_stopping.best
+        if best is None or best == self._best_saved_at_start or self.best_model.is_being_written:
+            return None
+
+        saved = self.best_model.score
+        return best if saved is None or best.val_loss < saved.val_loss else None
+
+    def _is_due_at_start(self) -> bool:
+        if self._was_interrupted:
             return True
 
         has_new_weights = self._last_step is None and bool(self._cfg.init_from or self._cfg.checkpoint)
@@ -166,7 +213,7 @@ class Evaluator:
             return True
 
         # No later evaluation would replace a best model that another validation setup has reset.
-        if first_step >= self._cfg.train.n_steps:
+        if self._first_step >= self._cfg.train.n_steps:
             return self._has_lost_best_model
 
         # Without a loss on the new data, an explosion in the first steps would pass for the normal level.

@@ -59,7 +59,7 @@ def test_run_whose_last_step_is_not_saved_ends_with_the_reason(launcher):
 
 def test_loss_that_has_risen_and_an_untrained_best_model_get_a_warning(launcher, overfitting):
     run = launcher.compare_with(overfitting, *LONG)
-    assert any("WARNING] The validation loss has risen" in line for line in run.log[-3:])
+    assert any("WARNING] The validation loss has risen" in line for line in run.log[-5:])
 
     base = launcher.compare_with(*LONG)
     tuned = launcher.run(overfitting, f"init_from={base.dir}", code=0)

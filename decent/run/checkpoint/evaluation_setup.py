@@ -36,3 +36,8 @@ def name_training_data(facts: Mapping[str, object]) -> str:
     """Return the part of a dataset's identity that concerns its training split. Numbers among the facts are ignored."""
     texts = {key: fact for key, fact in facts.items() if isinstance(fact, str)}
     return ", ".join(text for key, text in texts.items() if not key.startswith("val"))
+
+
+def name_validation_data(facts: Mapping[str, object]) -> str:
+    """Return the same for the validation split."""
+    return ", ".join(fact for key, fact in facts.items() if isinstance(fact, str) and not key.startswith("train"))

@@ -1,18 +1,39 @@
-"""The last lines of a run: why it has ended, which model came out, and how to use that."""
+"""The last lines of a run: why it has ended, which model came out, how to use that, and how to get a better one."""
 
+import math
 import shlex
+from dataclasses import dataclass
 from pathlib import Path
 
 from loguru import logger
 
 from decent.run import Config
 from decent.run.checkpoint.best_model import FILE_NAME, Score
-from decent.run.checkpoint.storage import list_checkpoints
+from decent.run.checkpoint.data_history import DataHistory
+from decent.run.checkpoint.storage import list_checkpoints, step_of
 from decent.run.reporting import advice
 from decent.run.reporting.members import Members
-from decent.run.reporting.metrics import Metrics
 
 CLEAR_RISE = 0.05  # in nats. The losses of neighboring evaluations differ by less unless something is wrong.
+
+
+@dataclass(frozen=True)
+class Result:
+    """What a run has produced so far, as one disk sees it."""
+
+    cfg: Config
+    run_dir: Path
+    history: DataHistory
+    step: int
+    is_idle: bool  # whether this command has neither taken a step, nor completed an interrupted evaluation
+    saved: Score | None  # of best_model.pth
+    unsaved: Score | None  # of a better model that could not be written
+    last_val_loss: float | None
+    gives_advice: bool  # Only rank 0 does. Under `decent join`, the other machines' commands cannot change the run.
+
+    @property
+    def best(self) -> Score | None:
+        return self.unsaved or self.saved
 
 
 def log_stop(run_dir: Path, members: Members | None, step: int) -> None:
@@ -23,55 +44,151 @@ def log_stop(run_dir: Path, members: Members | None, step: int) -> None:
     logger.info(explanation or f"Stopping on request after step {step}; to resume, {advice.same_run(run_dir)}")
 
 
-def log_finish(cfg: Config, step: int) -> None:
-    """Log why a run has finished after this step."""
-    train = cfg.train
-    if step >= train.n_steps:
+def log_end(result: Result, *, is_finished: bool) -> None:
+    """Log the last lines of a run that has finished, or that has stopped or failed and has said why."""
+    if is_finished:
+        _log_finish(result)
+        if result.is_idle:
+            _log_idle(result)
+        else:
+            _log_overfitting(result)
+
+    warn_of_seen_validation(result)
+    log_model(result.run_dir, result.saved, step=result.step, unsaved=result.unsaved)
+
+
+def warn_of_seen_validation(result: Result) -> None:
+    """Warn if the model may have been trained on its validation text. A run does so at its start, and at its end."""
+    if not result.history.may_have_seen_validation:
+        return
+
+    logger.warning(
+        "The model may have seen the validation text, because it was trained on an earlier version of this dataset, "
+        "which was split differently. The validation loss may be too low, and favor an overfitted model. Start a new "
+        "run from the original model, or prepare the dataset with a fixed --val of text that the model has not seen"
+    )
+    _advise(result, "To start from the original model", _start_again(result))
+
+
+def log_model(run_dir: Path, saved: Score | None, *, step: int, unsaved: Score | None = None) -> None:
+    """Log which model the directory holds after a step, and how to sample from it.
+
+    Args:
+        saved: the score of best_model.pth.
+        unsaved: that of a better model that could not be written.
+    """
+    folder = run_dir / "checkpoint"
+    checkpoints = list_checkpoints(folder)
+    newest_weights = f" The newest weights are in {folder}" if checkpoints else ""
+
+    if unsaved is not None:
+        problem = f"The best model, with {_describe(unsaved)}, could not be written to {run_dir / FILE_NAME}."
+        copies = [path for path in checkpoints if step_of(path) == unsaved.step]
+        if copies:
+            logger.warning(f"{problem} Its weights are in {copies[-1]}")
+            _log_command(copies[-1])
+            return
+        logger.warning(f"{problem} No checkpoint has its weights.{newest_weights}")
+    elif saved is not None and saved.step == 0 and step > 0:
+        logger.warning(f"The best model is the one from before training.{newest_weights}")
+
+    if saved is not None:
+        title = "Best model" if unsaved is None else "Best saved model"
+        logger.info(f"{title}: {_describe(saved)}, in {run_dir / FILE_NAME}")
+        _log_command(run_dir)
+    elif checkpoints:
+        if unsaved is None:
+            logger.info(f"There is no {FILE_NAME} yet, but the newest weights are in {folder}")
+        _log_command(folder)
+
+
+def _log_finish(result: Result) -> None:
+    """Log why the run has finished, and after early stopping, how it can go on."""
+    train = result.cfg.train
+    step = result.step
+    if step > train.n_steps:
+        logger.info(f"The run has finished: it is at step {step:,}, beyond train.n_steps = {train.n_steps}")
+        return
+    if step == train.n_steps:
         logger.info(f"The run has finished: all {step:,} steps are done")
         return
 
     logger.info(
         f"The run has finished early, after step {step:,} of {train.n_steps:,}: the validation loss has stopped "
-        f"falling (train.patience = {train.patience}). To go on, resume it with train.patience=None"
+        f"falling (train.patience = {train.patience})"
     )
+    _advise(result, "To train on", advice.same_run(result.run_dir, "train.patience=None"))
+
     if train.last_stable_step is not None and step <= train.last_stable_step:
-        logger.warning(
-            "The learning rate had not begun to decay, and most of a wsd schedule's gain comes with that: "
-            "add a cool-down (docs/runs.md#schedules-and-cool-downs)"
-        )
+        logger.warning("The learning rate had not begun to decay, and most of a wsd schedule's gain comes with that")
+        _advise_cool_down(result)
 
 
-def log_model(run_dir: Path, best: Score | None, last: Metrics, *, step: int, is_finished: bool) -> None:
-    """Log which model the directory holds after a step, what is wrong with it, if anything, and how to sample from it.
+def _advise_cool_down(result: Result) -> None:
+    """Advise a decay that begins at once, or after the warmup. As by default, it takes a fifth of all steps."""
+    train = result.cfg.train
+    first_step = max(result.step, train.lr_schedule.warmup_steps)
 
-    Args:
-        last: the metrics of the last evaluation.
-    """
-    checkpoints = run_dir / "checkpoint"
-    has_checkpoint = bool(list_checkpoints(checkpoints))
-    if best is None:
-        if has_checkpoint:
-            logger.info(f"There is no {FILE_NAME} yet, but the newest weights are in {checkpoints}")
-            _log_command(checkpoints)
+    # A run must be long enough to exchange all its parameters once.
+    periods = [getattr(train, key) for key in train.backend_facts.keys if key in ("fragments", "outer_every")]
+    n_steps = max([math.ceil(1.25 * first_step), *(period for period in periods if period != "auto")])
+
+    overrides = [f"train.n_steps={n_steps}", f"train.lr_schedule.decay_steps={n_steps - first_step}"]
+    _advise(result, "To add a cool-down", advice.same_run(result.run_dir, "train.patience=None", *overrides))
+
+
+def _log_idle(result: Result) -> None:
+    """Log why a command has trained nothing, and what would train."""
+    if result.step < result.cfg.train.n_steps:
+        logger.warning("Nothing was trained, because early stopping had already ended this run")
+    else:
+        logger.warning("Nothing was trained, because this run had already reached its last step")
+    _advise(result, "To train with these settings in a new run", _start_again(result))
+
+
+def _log_overfitting(result: Result) -> None:
+    """Warn if the last steps have done harm. If they have, or if no step has helped, advise on a better run."""
+    cfg = result.cfg
+    best = result.best
+    last_loss = result.last_val_loss
+    if best is None or last_loss is None:
         return
 
-    other_weights = f" The newest weights are in {checkpoints}." if has_checkpoint else ""
-    last_loss = last.get("val_loss") or best.val_loss
-    if best.step == 0 and step > 0:
-        if last.get("step", 0) == 0:
-            remedy = "No trained model has been evaluated yet."
-        else:
-            remedy = "Lower log.eval_interval or train.lr_schedule.lr, or train on more text."
-        logger.warning(f"The best model is the one from before training. {remedy}{other_weights}")
-    elif is_finished and last_loss > best.val_loss + CLEAR_RISE:
+    overrides = advice.with_lower_rate(cfg)
+    purpose = "To try a lower learning rate in a new run"
+    if best.step == 0:  # log_model() warns of this. A better model may have come and gone before the next evaluation.
+        interval = min(cfg.log.eval_interval, cfg.train.n_steps)
+        overrides.append(f"log.eval_interval={math.ceil(interval / 2)}")
+        purpose = "Training has not lowered the validation loss. To try a lower learning rate and more evaluations"
+    elif last_loss > best.val_loss + CLEAR_RISE:
         logger.warning(
-            f"The validation loss has risen from {best.val_loss:.4f} to {last_loss:.4f} since step {best.step:,}, so "
-            "the later steps have done harm, probably by overfitting. The best model is not affected. For a better "
-            "one, train on more text, or lower train.n_steps or train.lr_schedule.lr"
+            f"The validation loss has risen from {best.val_loss:.4f} to {last_loss:.4f} since step {best.step:,}, "
+            "so the later steps have done harm, probably by overfitting. The best model is not affected"
         )
+    else:
+        return
+    _advise(result, purpose, _start_again(result, *overrides, suffix="-lower-lr"))
 
-    logger.info(f"Best model: validation loss {best.val_loss:.4f} after step {best.step:,}, in {run_dir / FILE_NAME}")
-    _log_command(run_dir)
+    # More text is split anew, so this run's models may have seen the next validation text.
+    original = advice.from_original_model(cfg, result.history)
+    command = advice.new_run(result.run_dir, *original, suffix="-more-text")
+    _advise(result, "To train on more text, add it with `prepare`. Then, for a new run", command)
+
+
+def _start_again(result: Result, *overrides: str, suffix: str = "") -> str:
+    """Return how to start a new run, from a model that has not seen the validation text."""
+    if result.history.may_have_seen_validation:
+        overrides = (*advice.from_original_model(result.cfg, result.history), *overrides)
+    return advice.new_run(result.run_dir, *overrides, suffix=suffix)
+
+
+def _advise(result: Result, purpose: str, command: str) -> None:
+    if result.gives_advice:
+        logger.info(f"{purpose}, {command}")
+
+
+def _describe(score: Score) -> str:
+    return f"validation loss {score.val_loss:.4f} after step {score.step:,}"
 
 
 def _log_command(model: Path) -> None:

@@ -1,0 +1,60 @@
+"""The datasets on which a model has been trained, which tell whether it may have seen its validation text.
+
+`prepare` draws the validation split anew whenever its input changes, so the earlier training text may end up in it. The
+earlier version of the dataset is gone by then, and the texts cannot be compared. So two datasets count as versions of
+one if they share a label: the name of their directory, or the input that they were prepared from.
+"""
+
+from collections.abc import Mapping
+
+from decent.run import Config
+from decent.run.checkpoint.evaluation_setup import name_training_data, name_validation_data
+from decent.run.checkpoint.format import DatasetVersion
+from decent.run.interfaces import Dataset
+
+_IDENTITY = ("labels", "train", "val")  # the keys that distinguish two entries
+
+
+class DataHistory:
+    """The history of one run's model, through resumes, branches and init_from. The data position stores it.
+
+    Attributes:
+        earlier: the datasets of the model from which this process has started, oldest first.
+    """
+
+    def __init__(self, cfg: Config, corpus: Mapping[str, str], dataset: Dataset | None) -> None:
+        self.earlier: list[DatasetVersion] = []
+        self._has_fixed_validation = dataset is not None and dataset.has_fixed_validation
+        self._current = DatasetVersion(
+            labels=list(dataset.labels) if dataset else [],
+            train=name_training_data(corpus),
+            val=name_validation_data(corpus),
+            init_from=cfg.init_from,
+            checkpoint=cfg.checkpoint,
+        )
+
+    @property
+    def with_current(self) -> list[DatasetVersion]:
+        """The history once this process has trained a step."""
+        current = self._current
+        is_known = any(all(version[key] == current[key] for key in _IDENTITY) for version in self.earlier)
+        return self.earlier if is_known else [*self.earlier, current]
+
+    @property
+    def first_version(self) -> DatasetVersion:
+        """The first version of this dataset in the history. The model that it started from has seen none of them."""
+        return next(filter(self._is_related, self.earlier), self._current)
+
+    @property
+    def may_have_seen_validation(self) -> bool:
+        """Return whether the model was trained on a version of this dataset that was split differently."""
+        if self._has_fixed_validation:  # The user has chosen the text, and it is no draw from the training input.
+            return False
+
+        current = self._current
+        versions = filter(self._is_related, self.earlier)
+        return any(version["train"] != current["train"] and version["val"] != current["val"] for version in versions)
+
+    def _is_related(self, version: DatasetVersion) -> bool:
+        shares_a_label = not set(version["labels"]).isdisjoint(self._current["labels"])
+        return shares_a_label or version["train"] == self._current["train"]

@@ -1,0 +1,295 @@
+"""The advice in a run's closing lines. Each test follows it as printed, and checks that it does what it says."""
+
+import inspect
+import pickle
+import shlex
+import shutil
+import signal
+
+import numpy as np
+import pytest
+import torch
+
+from scripts import sample
+from tests.support.faults import at_call, send_signal
+from tests.support.launcher import VOCAB_SIZE, write_corpus
+from tests.unit.data.commands import run_main as prepare
+
+LONG = ("train.n_steps=40", "log.eval_interval=2")
+SEEN = "WARNING] The model may have seen the validation text"
+
+
+class Command:
+    """A command that a user repeats in one directory, with more and more overrides."""
+
+    def __init__(self, launcher, log_dir, *overrides, code=0, **options):
+        self._launcher = launcher
+        self._log_dir = log_dir
+        self._overrides = overrides
+
+        run = launcher.run(f"log_dir={log_dir}", *overrides, code=code, **options)
+        self.lines = run.errors[0].splitlines()
+        self.dir = log_dir / self.line("Run directory").partition(f"{log_dir}/")[2].partition(" (")[0]
+        self.steps = [int(line.split()[3].rstrip(",")) for line in self.lines if "Val loss" in line]  # evaluated ones
+
+    def line(self, part):
+        return next(line for line in reversed(self.lines) if part in line)
+
+    def count(self, part):
+        return sum(part in line for line in self.lines)
+
+    def repeat(self, *overrides, **options):
+        return Command(self._launcher, self._log_dir, *self._overrides, *overrides, **options)
+
+    def follow(self, purpose):
+        return self.repeat(*shlex.split(self.line(purpose).partition("run the same command with ")[2]))
+
+    def sample(self, capsys):
+        """Follow the advice on generating text. Return the model that it names."""
+        arguments = shlex.split(self.line("To generate text").partition("python -m decent sample ")[2])
+        assert not sample.main(arguments)
+        assert capsys.readouterr().out.strip()
+        return arguments[0]
+
+    @property
+    def best(self):
+        return torch.load(self.dir / "best_model.pth", weights_only=True)
+
+
+@pytest.fixture
+def train(launcher, tmp_path):
+    return lambda *overrides, **options: Command(launcher, tmp_path / "my logs", *overrides, **options)
+
+
+@pytest.fixture
+def corpus(tmp_path):
+    """Provide a corpus with a tokenizer of single characters."""
+    directory = tmp_path / "corpus"
+    write_corpus(directory)
+    characters = dict(enumerate([" ", "\n", *map(chr, range(0x400, 0x400 + VOCAB_SIZE - 2))]))
+    ids = {character: id_ for id_, character in characters.items()}
+    (directory / "meta.pkl").write_bytes(pickle.dumps({"vocab_size": VOCAB_SIZE, "itos": characters, "stoi": ids}))
+    return directory
+
+
+@pytest.fixture
+def other_corpus(corpus):
+    """Provide an unrelated corpus with the same tokenizer."""
+    directory = shutil.copytree(corpus, corpus.with_name("other"))
+    for split in ("train.bin", "val.bin"):
+        np.roll(np.fromfile(directory / split, "<u2"), 1).tofile(directory / split)
+    return directory
+
+
+@pytest.fixture
+def overfitting(corpus):
+    """Provide the overrides for a run on 40 tokens, half of which are rare in the validation split."""
+    tokens = np.concatenate([np.arange(20), np.arange(200, 220)])
+    np.tile(np.random.default_rng(0).permutation(tokens), 5).astype("<u2").tofile(corpus / "train.bin")
+    return (f"data_dir={corpus}", *LONG)
+
+
+def split_anew(corpus):
+    """Move the start of the training split into the validation split, as adding text and preparing it again does."""
+    train, val = (np.fromfile(corpus / f"{split}.bin", "<u2") for split in ("train", "val"))
+    np.concatenate([train[100:], val]).tofile(corpus / "train.bin")
+    train[:100].tofile(corpus / "val.bin")
+
+
+def as_source(fault, *arguments):
+    """Return the code that calls a function in a worker. The function must do its own imports."""
+    return f"{inspect.getsource(fault)}\n{fault.__name__}(*{arguments!r})\n"
+
+
+# --- Going on ---
+
+
+def test_stopped_run_resumes_and_samples(train, corpus, capsys):
+    stop = at_call(2, "DecentDP.mix", send_signal(signal.SIGTERM))
+    stopped = train(f"data_dir={corpus}", "log.run_name=007", "log.eval_interval=1000", first=stop, code=143)
+    assert stopped.sample(capsys) == str(stopped.dir / "checkpoint")
+
+    resumed = stopped.follow("to resume")
+    assert (resumed.dir, resumed.steps) == (stopped.dir, [12])
+    assert resumed.count("Resumed from")
+    assert resumed.sample(capsys) == str(stopped.dir)
+
+
+def test_run_without_a_name_trains_on_after_early_stopping(train, overfitting):
+    stopped = train(*overfitting, "train.patience=2")
+    resumed = stopped.follow("To train on,")
+    assert resumed.dir == stopped.dir
+    assert resumed.steps == list(range(stopped.steps[-1] + 2, 41, 2))
+
+
+@pytest.mark.parametrize(
+    "keys", [(), ("train.lr_schedule.warmup_steps=20",), ("train.backend=diloco", "train.outer_every=30")]
+)
+def test_cool_down_after_early_stopping_decays_the_rate(train, overfitting, keys):
+    stopped = train(*overfitting, "train.patience=1", "train.lr_schedule.name=wsd", *keys)
+    cooled = stopped.follow("To add a cool-down")
+    assert stopped.steps[-1] < cooled.steps[0] <= cooled.steps[-1] < 40
+    assert '"lr": 0.001,' in (cooled.dir / "metrics.jsonl").read_text().splitlines()[-1]  # eta_min
+
+
+def test_cool_down_from_a_cosine_run_warns_of_its_rate(train):
+    cosine = train("log.run_name=cosine", "train.n_steps=20", "log.keep_interval=15")
+    schedule = ("train.lr_schedule.name=wsd", "train.lr_schedule.decay_steps=5", "train.n_steps=20")
+    jumped = train("log.run_name=cool", *schedule, f"checkpoint={cosine.dir}/checkpoint/step-000000015")
+    assert jumped.count("WARNING] The cool-down raises the learning rate")
+
+    smooth = jumped.follow("The cool-down raises")
+    assert smooth.steps[-1] == 20
+    assert not smooth.count("learning rate")
+
+
+# --- A better model ---
+
+
+def test_lower_rate_after_overfitting_trains_a_new_run(train, overfitting):
+    first = train(*overfitting, "log.run_name=a", "train.patience=4", "train.lr_schedule.eta_min=1e-2")
+    assert first.count("WARNING] The validation loss has risen")
+    best = first.best["val_loss"]
+
+    second = first.follow("To try a lower learning rate")
+    assert second.steps[0] == 2
+    assert "lr = 0.0033" in (second.dir / "config.toml").read_text()
+    assert first.best["val_loss"] == best
+
+
+def test_run_that_has_not_improved_its_model_is_tried_again_with_more_evaluations(train, other_corpus, overfitting):
+    base = train(f"data_dir={other_corpus}", *LONG)
+    tuned = train(*overfitting, f"init_from={base.dir}", "train.n_steps=4")
+    assert tuned.best["step"] == 0
+
+    again = tuned.follow("To try a lower learning rate")
+    assert again.steps == [0, 1, 2, 3, 4]
+    assert not again.count(SEEN)  # The base model's dataset is another one.
+
+
+def diverge():
+    import model
+
+    def forward(self, *args, original=model.GPT.forward, **options):
+        logits, loss = original(self, *args, **options)
+        return logits, loss * float("nan") if self.training else loss
+
+    model.GPT.forward = forward
+
+
+def test_lower_rate_after_a_nan_trains_a_new_run(train):
+    failed = train("log.run_name=a", first=as_source(diverge), code=1)
+    assert "training stops" in failed.lines[-1]
+
+    again = failed.follow("training stops")
+    assert again.steps == [5, 10, 12]
+    assert "lr = 0.0033" in (again.dir / "config.toml").read_text()
+
+
+# --- A command that trains nothing ---
+
+
+@pytest.mark.parametrize("keys", [("train.patience=2",), ("train.n_steps=4",)])
+def test_repeated_command_says_that_it_trains_nothing_and_a_new_run_does(train, overfitting, keys):
+    first = train(*overfitting, "log.run_name=a", *keys)
+    assert not first.count("Nothing was trained")
+
+    idle = first.repeat("train.lr_schedule.lr=2e-3")
+    assert idle.count("WARNING] Nothing was trained")
+    assert not idle.count("lower learning rate")
+
+    new = idle.follow("To train with these settings")
+    assert new.steps[:2] == [2, 4]
+    assert "lr = 0.002" in (new.dir / "config.toml").read_text()
+
+
+# --- Validation text that the model has seen ---
+
+
+@pytest.mark.parametrize("architecture", ["gpt2", "llama"])
+def test_more_text_trains_a_new_run_that_has_not_seen_its_validation_text(train, corpus, overfitting, architecture):
+    first = train(*overfitting, "log.run_name=a", f"model.architecture={architecture}")
+    second = first.repeat("log.run_name=b", f"init_from={first.dir}")
+    split_anew(corpus)
+
+    for run in (first, second):
+        new = run.follow("To train on more text")
+        assert new.steps[0] == 2  # It has no model to evaluate at step 0.
+        assert not new.count(SEEN)
+
+
+@pytest.mark.parametrize("way", ["resume", "checkpoint", "init_from"])
+def test_model_of_an_earlier_split_is_warned_of_until_the_original_is_trained_again(train, corpus, other_corpus, way):
+    original = train(f"data_dir={other_corpus}", "log.run_name=original", "train.n_steps=5")
+    keys = (f"data_dir={corpus}", "log.run_name=a", f"init_from={original.dir}")
+    first = train(*keys)
+    assert not first.count(SEEN)
+    split_anew(corpus)
+
+    overrides = () if way == "resume" else ("log.run_name=b", "init_from=None", f"{way}={first.dir}")
+    leaking = first.repeat(*overrides, "train.n_steps=15")
+    assert leaking.count(SEEN) == 2  # before training, and in the closing lines
+    assert leaking.repeat("train.n_steps=16").count(SEEN) == 2
+
+    sound = leaking.follow("To start from the original model")
+    assert sound.count(f"initial weights from {original.dir}")
+    assert sound.steps[-1] == 15
+    assert not sound.count(SEEN)
+
+
+def test_model_of_a_version_without_a_history_is_warned_of(train, corpus):
+    first = train(f"data_dir={corpus}", "log.run_name=a")
+    best = first.best
+    del best["data_position"]["datasets"]
+    torch.save(best, first.dir / "best_model.pth")
+
+    keys = (f"init_from={first.dir}", "train.n_steps=3")
+    assert not first.repeat(*keys, "log.run_name=b").count(SEEN)
+    split_anew(corpus)
+    assert first.repeat(*keys, "log.run_name=c").count(SEEN)
+
+
+def test_same_input_in_another_directory_is_warned_of_and_a_fixed_val_is_not(train, tmp_path):
+    def prepare_entries(n_entries, out, *options):
+        entries = (f"Entry {i}: the ferry left with {7 * i} crates on board.\n" for i in range(n_entries))
+        (tmp_path / "text.txt").write_text("".join(entries))
+        prepare("--input", "text.txt", "--lines", "--out", out, "--num-proc=1", *options, cwd=tmp_path)
+        return f"data_dir={tmp_path / out}"
+
+    keys = ("log.run_name=a", "model.vocab_size=50304", "train.global_batch_size=1", "train.n_steps=3")
+    first = train(*keys, prepare_entries(200, "small"))
+    assert first.repeat(prepare_entries(220, "large"), "train.n_steps=4").count(SEEN)
+
+    (tmp_path / "unseen.txt").write_text("Nobody has been trained on this line. " * 5)
+    assert not first.repeat(prepare_entries(220, "large", "--val", "unseen.txt"), "train.n_steps=5").count(SEEN)
+
+
+# --- A best model that could not be written ---
+
+
+def fail_to_write_the_best_model(from_step):
+    import torch
+
+    def save(content, file, original=torch.save):
+        if "val_loss" in content and content["step"] >= from_step:
+            raise OSError(28, "No space left on device")
+        original(content, file)
+
+    torch.save = save
+
+
+@pytest.mark.parametrize("from_step", [0, 12])
+def test_unwritten_best_model_is_sampled_from_its_checkpoint(train, corpus, capsys, from_step):
+    fault = as_source(fail_to_write_the_best_model, from_step)
+    run = train(f"data_dir={corpus}", "log.run_name=a", first=fault)
+    assert "after step 12, could not be written" in run.line("WARNING")
+    assert run.sample(capsys) == str(run.dir / "checkpoint/step-000000012")
+    if from_step:  # A later command must not call the older model the best either.
+        assert "after step 12, could not be written" in run.repeat().line("WARNING")
+
+
+def test_unwritten_best_model_without_a_checkpoint_is_said_to_be_lost(train, overfitting, capsys):
+    run = train(*overfitting, "log.checkpoint_interval=1000", first=as_source(fail_to_write_the_best_model, 3))
+    assert "No checkpoint has its weights" in run.line("could not be written")
+    assert "after step 2," in run.line("Best saved model")
+    assert run.sample(capsys) == str(run.dir)
