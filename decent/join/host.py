@@ -1,16 +1,24 @@
 """The first machine's answers to the machines that ask about its run."""
 
 import socket
+from collections.abc import Generator
+from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Any
 
 from loguru import logger
 
+from decent.files.atomic import append_line
 from decent.files.terminal import printable
 from decent.join.lobby import Visitor
 from decent.join.machine import Machine
+from decent.join.orders import Orders
+from decent.join.overview import Overview
 from decent.join.status import Status
+from decent.join.survey import survey
 from decent.ranks.attempt import Phase
 from decent.ranks.launch import Note
+from decent.run.reporting.run_log import LINE_FORMAT
 
 
 class Host:
@@ -21,13 +29,18 @@ class Host:
         commit: of this checkout, or "".
     """
 
-    def __init__(self, machine: Machine, settings: dict[str, Any], *, commit: str, store_port: int) -> None:
+    def __init__(
+        self, machine: Machine, settings: dict[str, Any], *, run_dir: Path, commit: str, store_port: int
+    ) -> None:
         self.has_finished = False
         self._machine = machine
         self._settings = settings
         self._commit = commit
         self._store_port = store_port
+        self._run_dir = run_dir
+        self._orders = Orders(run_dir)
         self._has_warned_of_copy = False
+        self._follow_orders()
 
     def describe(self) -> Status:
         machine = self._machine
@@ -46,10 +59,17 @@ class Host:
     def receive(self, visitor: Visitor) -> Status:
         """Describe the run as the visitor will find it: with the machines that enter before it."""
         machine = self._machine
+        self._follow_orders()
+        exclusion = machine.quarantine.exclusion(visitor.machine_id)
+        if exclusion:
+            visitor = visitor.model_copy(update={"stage": "blocked", "obstacle": ""})
+        self._log_obstacle(visitor)
+
         if machine.lobby.is_empty and visitor.saved_step:
             self._warn_of_copy(visitor)
 
-        status = self.describe()
+        n_exclusions = machine.quarantine.count_exclusions(visitor.machine_id)
+        status = self.describe().model_copy(update={"exclusion": exclusion, "n_exclusions": n_exclusions})
         place = machine.lobby.receive(visitor)
         if status.run is None:
             return status
@@ -58,6 +78,47 @@ class Host:
         members = status.run["addresses"] if status.state == "training" else [machine.address] * machine.n_workers
         run = status.run | {"addresses": members + place.ahead}
         return status.model_copy(update={"run": run, "may_enter": place.may_enter})
+
+    def refuse(self, visitor: Visitor) -> None:
+        self._log_obstacle(visitor)
+        self._machine.lobby.refuse(visitor)
+
+    def survey(self) -> Overview:
+        self._follow_orders()
+        return survey(self._machine, self._run_dir, has_finished=self.has_finished)
+
+    @contextmanager
+    def logging_to_run(self) -> Generator[None]:
+        """Copy this process's warnings into the train.log that the workers write."""
+        path = self._run_dir / "train.log"
+
+        def write(line: str) -> None:
+            with suppress(OSError):
+                if path.exists():
+                    append_line(path, printable(line.removesuffix("\n")))
+
+        sink_id = logger.add(write, level="WARNING", format=LINE_FORMAT)
+        try:
+            yield
+        finally:
+            logger.remove(sink_id)
+
+    def _follow_orders(self) -> None:
+        for order in self._orders.take_new():
+            visitor = Visitor(machine_id=order.machine_id, host=order.host, address=order.address)
+            if order.is_out:
+                logger.warning(f"{visitor.name} is put out of the run, until `decent status --let-in` lets it in again")
+                self._machine.quarantine.put_out(visitor)
+            elif self._machine.quarantine.exclusion(visitor.machine_id):
+                logger.info(f"{visitor.name} may enter again")
+                self._machine.quarantine.let_in(visitor)
+
+    def _log_obstacle(self, visitor: Visitor) -> None:
+        """Log why a visitor cannot enter, unless that is what its last visit has shown."""
+        known = [(other.key, other.obstacle) for other in self._machine.lobby.visitors()]
+        if visitor.obstacle and (visitor.key, visitor.obstacle) not in known:
+            verb = "was refused" if visitor.stage == "refused" else "cannot enter yet"
+            logger.warning(f"{visitor.name} {verb}: {visitor.obstacle}")
 
     def _warn_of_copy(self, visitor: Visitor) -> None:
         if not self._has_warned_of_copy:

@@ -19,9 +19,9 @@ from collections.abc import Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Literal, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
-from pydantic import BaseModel, Field
+from pydantic import AfterValidator, BaseModel, Field
 
 from decent.files.terminal import printable
 
@@ -29,6 +29,11 @@ RETURN_S: float = 30  # how long the first machine waits for those with which th
 SETTLE_S: float = 5  # how long a new visitor waits for others, such as those that the same outage has cut off
 PATIENCE_S: float = 300  # the longest wait for visitors that are still checking themselves
 SILENCE_S: float = 15  # A visitor asks every few seconds, so after this long it has been refused or stopped.
+MAX_REFUSALS = 20  # The lobby remembers this many.
+MAX_REMARK_LENGTH = 500
+
+# A line that one machine writes for the screens of others.
+Remark = Annotated[str, AfterValidator(lambda text: printable(text)[:MAX_REMARK_LENGTH])]
 
 
 def identify_machine(log_dir: str | Path) -> str:
@@ -47,8 +52,9 @@ class Visitor(BaseModel):
     pid: int = Field(default_factory=os.getpid)
     host: str = Field(default_factory=lambda: printable(socket.gethostname()))
     n_workers: int = 1
-    stage: Literal["checking", "ready", "blocked"] = "checking"  # Nobody waits for one that is blocked.
+    stage: Literal["checking", "ready", "blocked", "refused"] = "checking"  # Nobody waits for the last two.
     saved_step: int = 0  # of its newest checkpoint of the run
+    obstacle: Remark = ""  # the reason why it is blocked or refused
 
     @property
     def key(self) -> tuple[str, int]:
@@ -88,6 +94,7 @@ class Lobby:
         self._opened_s = time.monotonic()
         self._waiting_since_s: float | None = None
         self._entries: dict[tuple[str, int], _Entry] = {}  # The ready ones are in the order in which they became so.
+        self._refused: dict[str, Visitor] = {}  # by machine id, the latest last
         self._lock = threading.RLock()
 
     def receive(self, visitor: Visitor) -> Place:
@@ -95,6 +102,7 @@ class Lobby:
         now_s = time.monotonic()
         with self._lock:
             self._returning.pop(visitor.machine_id, None)
+            self._refused.pop(visitor.machine_id, None)
             entry = self._entries.setdefault(visitor.key, _Entry(visitor, arrived_s=now_s, seen_s=now_s))
             if visitor.stage != "ready" or entry.visitor.stage != "ready":
                 entry.is_admitted = False
@@ -105,6 +113,20 @@ class Lobby:
             present = [other.visitor for other in self._present()]
             ahead = [other for other in present[: present.index(visitor)] if other.stage == "ready"]
             return Place(entry.is_admitted, [other.address for other in ahead for _ in range(other.n_workers)])
+
+    def refuse(self, visitor: Visitor) -> None:
+        """Stop waiting for a visitor that cannot join, and remember it until its machine tries again."""
+        with self._lock:
+            self._returning.pop(visitor.machine_id, None)
+            self._entries.pop(visitor.key, None)
+            self._refused.pop(visitor.machine_id, None)
+            self._refused[visitor.machine_id] = visitor
+            self._refused = dict(list(self._refused.items())[-MAX_REFUSALS:])
+
+    def visitors(self) -> list[Visitor]:
+        """Return those that are here, and then those that have been refused."""
+        with self._lock:
+            return [*(entry.visitor for entry in self._present()), *self._refused.values()]
 
     def awaited(self) -> list[str]:
         """Return the names of the machines that should be ready soon."""

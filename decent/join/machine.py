@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 
 from decent.join.history import History
 from decent.join.lobby import Lobby, Visitor
+from decent.join.presence import Sighting
+from decent.join.quarantine import Quarantine
 from decent.ranks.attempt import Attempt
 from decent.ranks.launch import Notes
 
@@ -22,6 +24,9 @@ class Machine:
     lobby: Lobby = field(default_factory=lambda: Lobby({}))  # Only the first machine's has visitors.
     history: History | None = None
     before_start: Callable[[], object] = lambda: None  # runs once while the first machine's workers are held
+    quarantine: Quarantine = field(default_factory=Quarantine)  # Only the first machine's has records.
+    members: list[Sighting] = field(default_factory=list)  # the other machines of the first one's current round
+    failure_times_s: list[float] = field(default_factory=list)  # of its own workers, also before it last entered
 
     @property
     def attempt(self) -> Attempt:

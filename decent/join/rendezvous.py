@@ -9,13 +9,16 @@ first machine writes the current Round:
 
 So only a machine that has vanished makes the others wait for a timer. A machine counts as silent if its Presence stops
 changing, and so no clocks are compared. torchrun's own rendezvous has no leader, and needs both timers and clocks.
+
+A Round holds all that its machines need to start their workers, so none waits for another once it has begun. Between
+two rounds, the first machine finds out who has spoiled the last one (faults.py), and who waits outside (quarantine.py).
+A machine that finds a round begun without it returns to the lobby.
 """
 
 import math
 import threading
 import time
 from contextlib import suppress
-from dataclasses import dataclass
 
 import torch.distributed as dist
 from loguru import logger
@@ -26,9 +29,12 @@ from torch.distributed.elastic.rendezvous import (
     RendezvousInfo,
     RendezvousStoreInfo,
 )
+from torch.distributed.elastic.utils.distributed import get_free_port
 
-from decent.join.lobby import Visitor
+from decent.join.faults import FIRST, Account, find_faults, find_unwell
+from decent.join.lobby import Remark, Visitor
 from decent.join.machine import Machine
+from decent.join.presence import Health, Presence, Sighting
 from decent.ranks.attempt import Phase
 from decent.ranks.waiting import as_network_error, start_daemon
 
@@ -47,31 +53,24 @@ _FIRST_ID = "first"
 _IDS_KEY = "machines"  # Every machine appends its id.
 _ROUND_KEY = "round"
 
+_TAKEOVER_ADVICE = (
+    "It is the first machine, which cannot wait outside: if this goes on, let another one take over "
+    "(docs/internet.md#taking-over)"
+)
 
-class Presence(BaseModel, frozen=True):
-    """A machine's latest account of itself."""
 
-    visitor: Visitor
-    beat: int = 0
-    asks_after: int | None = None  # It wants a place in the round that follows the one with this number.
-    waited_s: float = 0  # how long it has been waiting for other machines, in the rendezvous or in its workers
-    has_left: bool = False
+class LeftOut(Exception):
+    """The first machine has begun a round without this one."""
 
 
 class Round(BaseModel, frozen=True):
     number: int = 0
     ids: list[str] = []  # of its machines, in the order of their ranks
+    n_workers: list[int] = []  # of each machine
+    port: int = 0  # at which rank 0 hosts the workers' store
+    notices: list[Remark] = []  # lines for the screens of all machines
     is_over: bool = False
     is_last: bool = False  # The run has finished.
-
-
-@dataclass
-class _Sighting:
-    """A machine's Presence, with the times on this machine's clock at which it was last seen to change."""
-
-    presence: Presence
-    alive_s: float
-    waiting_s: float
 
 
 class Rounds(RendezvousHandler):
@@ -87,16 +86,19 @@ class Rounds(RendezvousHandler):
         self._beacon = beacon
         self._silence_limit_s = max(silence_limit_s, 3 * BEAT_S)
 
-        visitor = machine.visitor.model_copy(update={"address": machine.address})
+        visitor = machine.visitor.model_copy(update={"address": machine.address, "n_workers": machine.n_workers})
         self._id = _FIRST_ID if machine.is_first else f"{visitor.machine_id}-{visitor.pid}"
         self._presence = Presence(visitor=visitor)
         self._presence_lock = threading.Lock()
+        self._health = Health()
 
-        self._sightings: dict[str, _Sighting] = {}  # by id
+        self._sightings: dict[str, Sighting] = {}  # by id
+        self._entries: list[str] = []  # the ids in the order in which they have entered, with repetitions
         self._sightings_lock = threading.Lock()
         self._joined_number: int | None = None  # of the round in which this machine's workers run
         self._asked_s: float | None = None  # when next_rendezvous() was called, until it returns
         self._polled_s = -math.inf
+        self._has_named_first = False  # as unwell, in this round
         self._is_stopped = threading.Event()
 
         self._publish()
@@ -107,7 +109,7 @@ class Rounds(RendezvousHandler):
         start_daemon(self._name_late_machines, name="late machines")
 
     def next_rendezvous(self) -> RendezvousInfo:
-        """Wait for the next round, and return this machine's place in it."""
+        """Wait for the next round, and return this machine's place in it. Raises LeftOut."""
         self._asked_s = time.monotonic()
         try:
             if self._machine.is_first:
@@ -119,23 +121,36 @@ class Rounds(RendezvousHandler):
 
         round_ = self._round
         self._joined_number = round_.number
-        rank = round_.ids.index(self._id)
+        self._health = Health(round_number=round_.number)
+        self._has_named_first = False
         store = dist.PrefixStore(f"round_{round_.number}", self._store)
-        with as_network_error():
-            workers_store = RendezvousStoreInfo.build(rank, store, local_addr=self._machine.first_address)
-        return RendezvousInfo(store, rank, len(round_.ids), workers_store)
+        workers_store = RendezvousStoreInfo(self._machine.first_address, round_.port)
+        return RendezvousInfo(store, round_.ids.index(self._id), len(round_.ids), workers_store)
 
     def num_nodes_waiting(self) -> int:
         """Return a number above 0 if the workers must restart. The agent asks ten times a second."""
         outcome = self._machine.attempt.outcome
         if outcome and outcome.is_run_over:
             return 0
+
+        self.report_health(unwell_cause=self._machine.attempt.unwell_cause)
         if self._machine.is_first:
-            return len(self.waiting()) + self._count_missing_members()
+            self._polled_s = time.monotonic()
+            self._name_first_if_unwell()
+            return len(self.waiting()) + self._count_missing_members() + self._count_unwanted_members()
 
         if time.monotonic() > self._polled_s + MEMBER_POLL_S:
             self._read_round()
         return int(self._round.is_over or self._round.number != self._joined_number)
+
+    def report_health(self, **changes: object) -> None:
+        """Change fields of this machine's Health. They go out with its next heartbeat or request."""
+        self._health = Health.model_validate(self._health.model_dump() | changes)
+
+    def find_ranks(self) -> tuple[int, int]:
+        """Return the rank of this machine's first worker in the current round, and the number of all workers."""
+        n_workers = self._round.n_workers
+        return sum(n_workers[: self._round.ids.index(self._id)]), sum(n_workers)
 
     def members(self) -> list[Visitor]:
         """Return the machines of the current round, except for the first one."""
@@ -187,6 +202,7 @@ class Rounds(RendezvousHandler):
         """Wait for the members and for the machines that the lobby has admitted, and begin a round with all who ask."""
         ended = self._round.model_copy(update={"is_over": True})
         self._write_round(ended)
+        self._publish()  # This machine's own Health counts too.
         deadline_s = time.monotonic() + LATE_LIMIT_S
 
         while True:
@@ -204,24 +220,122 @@ class Rounds(RendezvousHandler):
                 break
             time.sleep(POLL_S)
 
+        notices = self._record_faults(asking=set(asking))
+        quarantine = self._machine.quarantine
+        welcome = {id_: p.visitor for id_, p in asking.items() if not quarantine.exclusion(p.visitor.machine_id)}
+
         # While the members stay the same, so do their ranks, and a run can resume exactly.
-        ids = sorted(asking, key=lambda id_: (asking[id_].visitor.address, id_))
-        self._write_round(Round(number=ended.number + 1, ids=[_FIRST_ID, *ids]))
+        ids = sorted(welcome, key=lambda id_: (welcome[id_].address, id_))
+        n_workers = [self._machine.n_workers, *(welcome[id_].n_workers for id_ in ids)]
+        self._write_round(
+            Round(
+                number=ended.number + 1,
+                ids=[_FIRST_ID, *ids],
+                n_workers=n_workers,
+                port=get_free_port(),
+                notices=notices,
+            )
+        )
+        self._machine.members[:] = self._sightings_of_members()[1:]
+        for member in self._machine.members:
+            member.lost_s = -math.inf
 
     def _ask_for_next_round(self) -> None:
-        """Ask until the first machine has begun a round with this one. Raises RendezvousClosedError."""
-        asked_after = None
+        """Wait until the first machine has begun a round with this one. Raises LeftOut or RendezvousClosedError."""
+        number = self._read_round().number if self._joined_number is None else self._joined_number
+        self._publish(asks_after=number)
+
         while True:
             round_ = self._read_round()
             if round_.is_last:
                 raise RendezvousClosedError("the run has finished")
-
-            if round_.number != asked_after:
-                if asked_after is not None and self._id in round_.ids:
-                    return
-                asked_after = round_.number
-                self._publish(asks_after=asked_after)
+            if round_.number != number:
+                break
             time.sleep(POLL_S)
+
+        if self._id not in round_.ids:
+            raise LeftOut
+
+    # Machines that spoil rounds. Only the first machine calls these.
+
+    def _count_unwanted_members(self) -> int:
+        """Return how many members should be outside: they are unwell, or have been put out."""
+        if self._machine.attempt.phase is Phase.EVALUATING:
+            return 0
+
+        members = self._sightings_of_members()[1:]
+        n_excluded = sum(bool(self._machine.quarantine.exclusion(m.presence.visitor.machine_id)) for m in members)
+        return n_excluded + len(find_unwell(self._accounts(lost=set())))
+
+    def _name_first_if_unwell(self) -> None:
+        cause = self._health.unwell_cause
+        if cause and not self._has_named_first and len(self._round.ids) > 1:
+            self._has_named_first = True
+            notice = f"{self._presence.visitor.name} is unwell: {cause}. {_TAKEOVER_ADVICE}"
+            self._write_round(self._round.model_copy(update={"notices": [*self._round.notices, notice]}))
+
+    def _record_faults(self, *, asking: set[str]) -> list[str]:
+        """Count the faults of the round that has ended against their machines. Return the lines that say so."""
+        if not self._round.ids:
+            return []
+
+        accounts = self._accounts(lost=self._find_lost_members(asking))
+        faults = find_faults(accounts)
+        notices = []
+        for index, id_ in enumerate(self._round.ids):
+            visitor = self._sightings[id_].presence.visitor
+            cause = faults.get(index)
+            if cause:
+                self._machine.quarantine.record_fault(visitor, cause, is_lasting=cause == accounts[index].unwell_cause)
+
+            exclusion = self._machine.quarantine.exclusion(visitor.machine_id)
+            if index == FIRST and cause:
+                notices.append(f"{visitor.name} has interrupted the run: {cause}. {_TAKEOVER_ADVICE}")
+            elif index != FIRST and exclusion:
+                notices.append(f"{visitor.name} waits outside {exclusion.describe()}")
+            elif cause:
+                notices.append(
+                    f"{visitor.name} has interrupted the run: {cause}. The next time, it has to wait outside"
+                )
+        return notices
+
+    def _find_lost_members(self, asking: set[str]) -> set[str]:
+        """Return the ids of the members that are gone without a word, or whose silence has made the workers fail."""
+        members = {id_: self._sightings[id_] for id_ in self._round.ids[1:]}
+        lost = {id_ for id_, member in members.items() if id_ not in asking and not member.presence.has_left}
+
+        # One that has returned by now was silent shortly before this machine last saw its workers run.
+        if any(sighting.presence.health.has_peer_failure for sighting in self._sightings_of_members()):
+            lost |= {id_ for id_, member in members.items() if member.lost_s > self._polled_s - self._silence_limit_s}
+        return lost
+
+    def _accounts(self, *, lost: set[str]) -> list[Account]:
+        """Return the facts about the current round's machines, as _look() has last seen them."""
+        quarantine = self._machine.quarantine
+        machine_of_rank = [index for index, n in enumerate(self._round.n_workers) for _ in range(n)]
+        entry_numbers = {id_: number for number, id_ in enumerate(self._entries)}
+
+        accounts = []
+        for id_ in self._round.ids:
+            presence = self._sightings[id_].presence
+            machine_id = presence.visitor.machine_id
+            is_first = id_ == _FIRST_ID
+            health = self._health if is_first else presence.health
+            if health.round_number != self._round.number:  # Its first heartbeat in this round has not arrived.
+                health = Health()
+            account = Account(
+                name=presence.visitor.name,
+                own_failure=health.own_failure,
+                unwell_cause=health.unwell_cause,
+                has_peer_failure=health.has_peer_failure,
+                unreachable=frozenset(m for rank, m in enumerate(machine_of_rank) if rank in health.unreachable_ranks),
+                is_lost=id_ in lost,
+                is_leaving=not is_first and (presence.has_left or quarantine.exclusion(machine_id) is not None),
+                n_faults=quarantine.count_faults(machine_id),
+                entry_number=entry_numbers[id_],
+            )
+            accounts.append(account)
+        return accounts
 
     # Heartbeats, and machines that keep the others waiting.
 
@@ -266,43 +380,43 @@ class Rounds(RendezvousHandler):
 
     def _publish(self, **changes: object) -> None:
         with self._presence_lock, as_network_error():
-            self._presence = self._presence.model_copy(update=changes)
+            self._presence = self._presence.model_copy(update={"health": self._health, **changes})
             self._beacon.set(f"presence/{self._id}", self._presence.model_dump_json())
 
     def _look(self) -> dict[str, Presence]:
         """Read all machines' Presence, and return, by id, those that have neither left nor fallen silent."""
         with as_network_error():
-            ids = list(dict.fromkeys(self._store.get(_IDS_KEY).decode().split()))
+            entries = self._store.get(_IDS_KEY).decode().split()
+            ids = list(dict.fromkeys(entries))
             values = self._store.multi_get([f"presence/{id_}" for id_ in ids])
         now_s = time.monotonic()
 
         with self._sightings_lock:
+            self._entries = max(self._entries, entries, key=len)  # Another thread may have read a later list.
             for id_, value in zip(ids, values, strict=True):
                 presence = Presence.model_validate_json(value)
-                sighting = self._sightings.setdefault(id_, _Sighting(presence, alive_s=now_s, waiting_s=now_s))
-                if presence != sighting.presence:
-                    sighting.alive_s = now_s
-                if presence.waited_s != sighting.presence.waited_s:
-                    sighting.waiting_s = now_s
-                sighting.presence = presence
+                new = Sighting(presence, self._silence_limit_s, looked_s=now_s, alive_s=now_s, waiting_s=now_s)
+                self._sightings.setdefault(id_, new).update(presence, now_s)
+            return {id_: sighting.presence for id_, sighting in self._sightings.items() if sighting.is_present}
 
-            return {
-                id_: sighting.presence
-                for id_, sighting in self._sightings.items()
-                if now_s < sighting.alive_s + self._silence_limit_s and not sighting.presence.has_left
-            }
-
-    def _sightings_of_members(self) -> list[_Sighting]:
+    def _sightings_of_members(self) -> list[Sighting]:
         """Return the current round's machines as _look() has last seen them."""
         return [self._sightings[id_] for id_ in self._round.ids if id_ in self._sightings]
 
     def _read_round(self) -> Round:
         with as_network_error():
-            self._round = Round.model_validate_json(self._store.get(_ROUND_KEY))
+            self._adopt(Round.model_validate_json(self._store.get(_ROUND_KEY)))
         self._polled_s = time.monotonic()
         return self._round
 
     def _write_round(self, round_: Round) -> None:
-        self._round = round_
+        self._adopt(round_)
         with as_network_error():
             self._store.set(_ROUND_KEY, round_.model_dump_json())
+
+    def _adopt(self, round_: Round) -> None:
+        """Make a round the current one, and log the notices that are new."""
+        n_logged = len(self._round.notices) if round_.number == self._round.number else 0
+        for notice in round_.notices[n_logged:]:
+            logger.warning(notice)
+        self._round = round_

@@ -32,6 +32,13 @@ class Machine:
         (directory / "output").touch()
         self.env = launcher.environment(directory, pace_steps(directory, step_s=step_s))
 
+    def allow_mishaps(self):
+        """Make the commands that start from now on prone to those of mishaps.py."""
+        with open(self.directory / "sitecustomize.py", "a") as file:
+            file.write(
+                f"import runpy; runpy.run_path({str(ROOT / 'tests/support/mishaps.py')!r}, run_name='__main__')\n"
+            )
+
     def start(self, command):
         """Start a shell command, whose process id in its own namespace goes to the file `pid`."""
         line = self.enter("sh", "-c", f"echo $$ >pid && exec {command}")

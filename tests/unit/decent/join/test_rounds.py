@@ -11,6 +11,7 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError
 from decent.join import rendezvous
 from decent.join.lobby import Visitor
 from decent.join.machine import Machine
+from decent.join.quarantine import Quarantine
 from decent.ranks.attempt import Ending, Outcome, Phase
 from decent.ranks.launch import Notes
 from tests.support.launcher import wait_until
@@ -27,13 +28,15 @@ class Group:
         self.store = dist.HashStore()
         self.machines = {}
         self.attempts = {}
+        self.quarantine = Quarantine()
         self.silence_limit_s = NEVER_S
 
-    def add(self, name):
-        (self.directory / name).mkdir()
+    def add(self, name, n_workers=1):
+        (self.directory / name).mkdir(exist_ok=True)
         address = "10.0.0.9" if name == "first" else f"10.0.0.{len(self.machines)}"
         visitor = Visitor(machine_id=name, host=name)
-        machine = Machine(address, "127.0.0.1", name == "first", 1, Notes(self.directory / name), visitor=visitor)
+        notes = Notes(self.directory / name)
+        machine = Machine(address, "127.0.0.1", name == "first", n_workers, notes, visitor, quarantine=self.quarantine)
         self.attempts[name] = machine.attempt
         self.machines[name] = rendezvous.Rounds(machine, self.store, self.store, self.silence_limit_s)
         return self.machines[name]
@@ -101,6 +104,9 @@ def test_silent_member_is_dropped_and_may_return(group):
     assert group.begin_round("a") == [(0, 2), (1, 2)]
 
     assert b.num_nodes_waiting()
+    with pytest.raises(rendezvous.LeftOut):
+        b.next_rendezvous()
+    group.add("b")  # by way of the lobby
     assert group.begin_round("a", "b") == [(0, 3), (1, 3), (2, 3)]
     assert first.num_nodes_waiting() == 0
 
@@ -119,7 +125,7 @@ def test_member_that_is_alive_but_never_asks_is_dropped_in_the_end(group, monkey
     three_in_a_round(group)
     monkeypatch.setattr(rendezvous, "LATE_LIMIT_S", 0.3)
     assert group.begin_round("a") == [(0, 2), (1, 2)]
-    assert "continues without b" in logged[-1]
+    assert "continues without b" in logged[0]
 
 
 def test_machine_that_asks_too_late_learns_that_the_run_has_finished(group):
@@ -149,3 +155,80 @@ def test_only_the_machine_that_does_not_wait_is_named(group, monkeypatch, logged
 
     wait_until(both_have_named_it)
     assert [line.partition(",")[0] for line in logged] == ["Waiting for b (10.0.0.2)"] * 2
+
+
+def test_round_numbers_the_workers_of_unequal_machines(group):
+    machines = [group.add("first", 2), group.add("a", 1), group.add("b", 4)]
+    group.begin_round("a", "b")
+    assert [machine.find_ranks() for machine in machines] == [(0, 7), (2, 7), (3, 7)]
+
+
+def sit_out(group, name, *others):
+    """Begin a round for which all ask, and which one machine finds begun without it."""
+    asked = group.ask(name)
+    wait_until(group.machines["first"].waiting)
+    places = [group.ask(other) for other in ("first", *others)]
+    assert {place.result(timeout=30).world_size for place in places} == {len(places)}
+    with pytest.raises(rendezvous.LeftOut):
+        asked.result(timeout=30)
+
+
+def test_second_failure_sends_a_machine_outside_and_all_screens_say_why(group, logged):
+    _, a, b = three_in_a_round(group)
+    b.report_health(own_failure="its workers failed")
+    a.report_health(has_peer_failure=True)
+    assert group.begin_round("a", "b") == [(0, 3), (1, 3), (2, 3)]
+    assert group.begin_round("a", "b") == [(0, 3), (1, 3), (2, 3)]  # A failure counts only once.
+
+    b.report_health(own_failure="its workers failed")
+    sit_out(group, "b", "a")
+    assert logged[-3:] == ["b (10.0.0.2) waits outside for 2 min: its workers failed"] * 3
+    assert [visitor.host for visitor in group.quarantine.machines()] == ["b"]
+
+
+def test_unreachable_rank_is_traced_to_its_machine(group):
+    _, _, b = group.add("first", 2), group.add("a", 2), group.add("b")
+    group.begin_round("a", "b")
+    b.report_health(has_peer_failure=True, unreachable_ranks=(3, 99))
+    group.begin_round("a", "b")
+    assert group.quarantine.last_cause("a") == "its workers lost contact with b (10.0.0.2)"
+
+
+def test_unwell_member_ends_the_round_but_not_an_evaluation(group):
+    first, _, b = three_in_a_round(group)
+    group.attempts["b"].report_unwell("its gradients are not finite")
+    b.num_nodes_waiting()
+    wait_until(first.num_nodes_waiting)
+
+    group.attempts["first"].enter(Phase.EVALUATING)
+    assert first.num_nodes_waiting() == 0
+    sit_out(group, "b", "a")
+
+
+def test_unwell_first_machine_is_named_once_on_every_screen_and_restarts_nobody(group, logged):
+    machines = three_in_a_round(group)
+    group.attempts["first"].report_unwell("its gradients are not finite")
+    assert [machine.num_nodes_waiting() for machine in machines * 2] == [0] * 6
+    assert len(logged) == 3
+    assert all("first (10.0.0.9) is unwell: its gradients" in line and "take over" in line for line in logged)
+
+
+def test_losing_all_members_together_counts_against_none_of_them(group, logged):
+    group.silence_limit_s = 1
+    _, a, b = three_in_a_round(group)
+    for member in (a, b):
+        member.stop(has_left=False)
+    assert group.begin_round() == [(0, 1)]
+    assert [group.quarantine.count_faults(name) for name in "ab"] == [0, 0]
+    assert "it lost all other machines at once" in logged[-1]
+
+
+def test_silence_that_has_failed_the_workers_counts_even_if_the_member_is_back_in_time(group):
+    group.silence_limit_s = 1
+    first, a, _ = three_in_a_round(group)
+    a.stop(has_left=False)
+    wait_until(first.num_nodes_waiting)
+
+    first.report_health(has_peer_failure=True)
+    assert group.begin_round("a", "b") == [(0, 3), (1, 3), (2, 3)]
+    assert group.quarantine.last_cause("a") == "it stopped responding"

@@ -1,0 +1,87 @@
+"""The machines that have spoiled a round of `decent join`. The first one finds them from the accounts of all.
+
+The rules go from the strongest evidence to the weakest:
+
+1. A machine whose workers have failed by themselves, or are unwell, is at fault. If the same goes for the first
+   machine, the cause may be the run's, so nobody else is.
+2. A machine that the first one has lost is at fault. If it has lost several and none is left, its own link is.
+3. If the round has failed all the same, one machine is at fault: the one with the most broken connections. Where that
+   does not decide, it is the one with the most earlier faults, and then the last to have entered.
+
+quarantine.py has the consequences.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+FIRST = 0  # the first machine's index among the accounts
+
+
+@dataclass(frozen=True)
+class Account:
+    """The facts about one machine at the end of a round. Other machines are given by their index."""
+
+    name: str
+    own_failure: str = ""  # why its workers have failed by themselves
+    unwell_cause: str = ""  # why its workers should not go on, although they could
+    has_peer_failure: bool = False  # Its workers have failed, but not by themselves.
+    unreachable: frozenset[int] = frozenset()  # the machines from which they got no answer
+    is_lost: bool = False  # The first machine has not heard from it.
+    is_leaving: bool = False  # Its user or the first machine's has taken it out.
+    n_faults: int = 0  # in earlier rounds
+    entry_number: int = 0  # A machine that has entered later has a higher one.
+
+
+def find_faults(accounts: Sequence[Account]) -> dict[int, str]:
+    """Return the causes by the index of the machine that is at fault. Each is a clause, as in "it was lost"."""
+    faults = _find_lost(accounts) | find_unwell(accounts) | _find_own_failures(accounts)
+
+    # A member that leaves while the workers start makes the others fail.
+    is_explained = any(account.own_failure or account.is_leaving for account in accounts)
+    has_failed = any(account.has_peer_failure for account in accounts)
+    if has_failed and not faults and not is_explained:
+        return _find_suspect(accounts)
+    return faults
+
+
+def find_unwell(accounts: Sequence[Account]) -> dict[int, str]:
+    """Return the faults for which a round should end although all workers still run."""
+    if accounts[FIRST].unwell_cause:
+        return {}
+    return {index: account.unwell_cause for index, account in enumerate(accounts) if account.unwell_cause}
+
+
+def _find_own_failures(accounts: Sequence[Account]) -> dict[int, str]:
+    failures = {index: account.own_failure for index, account in enumerate(accounts) if account.own_failure}
+    if FIRST not in failures:
+        return failures
+
+    is_everywhere = len(failures) == len(accounts)
+    return {} if is_everywhere else {FIRST: failures[FIRST]}
+
+
+def _find_lost(accounts: Sequence[Account]) -> dict[int, str]:
+    lost = [index for index, account in enumerate(accounts) if account.is_lost]
+    is_anyone_left = any(not account.is_lost and not account.is_leaving for account in accounts[1:])
+    if len(lost) > 1 and not is_anyone_left:
+        return {FIRST: "it lost all other machines at once"}
+    return dict.fromkeys(lost, "it stopped responding")
+
+
+def _find_suspect(accounts: Sequence[Account]) -> dict[int, str]:
+    def accusers_of(index: int) -> set[int]:
+        return {other for other, account in enumerate(accounts) if index in account.unreachable} - {index}
+
+    def peers_of(index: int) -> set[int]:
+        """Return the machines to which this one's connection is broken, according to either end."""
+        return (accusers_of(index) | accounts[index].unreachable) - {index}
+
+    def suspicion(index: int) -> tuple[int, ...]:
+        evidence = (len(peers_of(index)), len(accusers_of(index)))
+        return (*evidence, index != FIRST, accounts[index].n_faults, accounts[index].entry_number)
+
+    suspect = max(range(len(accounts)), key=suspicion)
+    peers = " and ".join(accounts[index].name for index in sorted(peers_of(suspect)))
+    if peers:
+        return {suspect: f"its workers lost contact with {peers}"}
+    return {suspect: "the workers failed for an unknown reason, and it is the likeliest cause"}

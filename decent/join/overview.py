@@ -1,0 +1,62 @@
+"""A run as `decent status` sees it. It asks at the first machine's status port, and does not need torch for that."""
+
+import socket
+from typing import Literal
+
+from pydantic import BaseModel, ValidationError
+
+from decent.join.lobby import Remark
+
+REQUEST = b"overview\n"
+TIMEOUT_S: float = 5
+_MAX_REPLY_BYTES = 2**20
+
+MemberState = Literal["starting", "training", "evaluating", "unwell", "silent"]
+VisitorState = Literal["checking", "ready", "blocked", "refused", "outside", "absent"]
+
+
+class MachineOverview(BaseModel, frozen=True):
+    """A member, or a machine that waits or was refused. docs/machines.md explains the states."""
+
+    id: Remark
+    host: Remark
+    address: Remark
+    state: MemberState | VisitorState
+    reason: Remark = ""
+    wait_s: float | None = None  # until a machine that is outside may return by itself
+    share: float | None = None  # of the global batch
+    tokens_per_s: float | None = None  # while it computes, so without its waits for other machines
+    loss: float | None = None  # its recent training loss
+
+
+class Overview(BaseModel, frozen=True):
+    run_name: Remark
+    state: Literal["starting", "training", "evaluating", "finished"]
+    step: int
+    n_steps: int | None = None
+    time_left_s: float | None = None
+    val_loss: float | None = None
+    val_step: int | None = None
+    machines: list[MachineOverview]  # The first machine comes first, and then the members in the order of their ranks.
+
+
+def fetch_overview(address: str, port: int) -> Overview:
+    """Ask the first machine about its run. Raises a ValueError that says why it gives no answer."""
+    where = f"{address}, port {port}"
+    try:
+        with socket.create_connection((address, port), TIMEOUT_S) as connection, connection.makefile("rb") as stream:
+            connection.sendall(REQUEST)
+            line = stream.readline(_MAX_REPLY_BYTES)
+    except ConnectionRefusedError:
+        raise ValueError(f"no run listens at {where}: it has not started yet, is paused, or has ended") from None
+    except OSError as error:
+        raise ValueError(
+            f"no answer from {where} ({error.strerror or error}): check the address, the firewall and the VPN"
+        ) from None
+
+    try:
+        return Overview.model_validate_json(line)
+    except ValidationError:
+        raise ValueError(
+            f"the program at {where}, is not this version of `decent join`: check the address and --port"
+        ) from None

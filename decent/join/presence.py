@@ -1,0 +1,60 @@
+"""The record that every machine of `decent join` keeps rewriting in the store, and what the others make of it."""
+
+import math
+from dataclasses import dataclass
+
+from pydantic import BaseModel
+
+from decent.join.lobby import Remark, Visitor
+
+
+class Health(BaseModel, frozen=True):
+    """A machine's account of its latest workers. faults.py says what the fields mean."""
+
+    round_number: int = 0
+    own_failure: Remark = ""
+    unwell_cause: Remark = ""
+    has_peer_failure: bool = False
+    unreachable_ranks: tuple[int, ...] = ()
+
+
+class Presence(BaseModel, frozen=True):
+    """A machine's latest account of itself."""
+
+    visitor: Visitor
+    beat: int = 0
+    asks_after: int | None = None  # It wants a place in the round that follows the one with this number.
+    waited_s: float = 0  # how long it has been waiting for other machines, in the rendezvous or in its workers
+    health: Health = Health()
+    has_left: bool = False
+
+
+@dataclass
+class Sighting:
+    """A machine's Presence, with the times on the observer's clock at which it was last seen to do something."""
+
+    presence: Presence
+    silence_limit_s: float
+    looked_s: float
+    alive_s: float  # Its Presence has changed.
+    waiting_s: float  # Its time of waiting has.
+    lost_s: float = -math.inf  # It had been silent for longer than the limit.
+
+    @property
+    def silent_s(self) -> float:
+        return self.looked_s - self.alive_s
+
+    @property
+    def is_present(self) -> bool:
+        return self.silent_s < self.silence_limit_s and not self.presence.has_left
+
+    def update(self, presence: Presence, now_s: float) -> None:
+        if presence != self.presence:
+            self.alive_s = now_s
+        if presence.waited_s != self.presence.waited_s:
+            self.waiting_s = now_s
+
+        self.presence = presence
+        self.looked_s = now_s
+        if not self.is_present and not presence.has_left:
+            self.lost_s = now_s

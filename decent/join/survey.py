@@ -1,0 +1,104 @@
+"""The first machine's overview of its run, from its workers' reports, the rendezvous, the lobby and the quarantine."""
+
+import json
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+from decent.join.lobby import Visitor, identify_machine
+from decent.join.machine import Machine
+from decent.join.overview import MachineOverview, Overview
+from decent.join.presence import Sighting
+from decent.ranks.attempt import Phase
+from decent.run.reporting.pace_report import PaceReport
+
+SILENT_AFTER_S = 5  # A machine sends a heartbeat every second.
+
+
+def survey(machine: Machine, run_dir: Path, *, has_finished: bool) -> Overview:
+    """Return the overview. This reads only memory and this machine's disk, so no other machine can delay it."""
+    phase = machine.attempt.phase
+    pace = machine.attempt.pace
+    report = PaceReport.model_validate(pace) if pace else None
+    evaluation = _read_last_evaluation(run_dir)
+
+    sightings = list(machine.members)
+    members = [_describe_first(machine, run_dir), *(_describe_member(machine, sighting) for sighting in sightings)]
+    if report and phase is not Phase.STARTING and len(report.machines) == len(members):
+        members = [
+            member.model_copy(update=part.model_dump(include={"share", "tokens_per_s", "loss"}))
+            for member, part in zip(members, report.machines, strict=True)
+        ]
+
+    saved_step = machine.history.newest_step() if machine.history else 0
+    return Overview(
+        run_name=run_dir.name,
+        state="finished" if has_finished else phase.value,
+        step=max(saved_step, evaluation.get("step", 0), report.step if report else 0),
+        n_steps=report.n_steps if report else None,
+        time_left_s=(report.n_steps - report.step) * report.step_s if report and not has_finished else None,
+        val_loss=evaluation.get("val_loss"),
+        val_step=evaluation.get("step"),
+        machines=members + _describe_others(machine, [sighting.presence.visitor for sighting in sightings]),
+    )
+
+
+def _describe_first(machine: Machine, run_dir: Path) -> MachineOverview:
+    cause = machine.attempt.unwell_cause
+    return MachineOverview(
+        id=identify_machine(run_dir.parent),
+        host=machine.visitor.host,
+        address=machine.address,
+        state="unwell" if cause else machine.attempt.phase.value,
+        reason=cause or _recall_fault(machine, machine.visitor),
+    )
+
+
+def _describe_member(machine: Machine, sighting: Sighting) -> MachineOverview:
+    presence = sighting.presence
+    if machine.quarantine.exclusion(presence.visitor.machine_id):  # The workers are about to restart without it.
+        return _describe_visitor(machine, presence.visitor, state="outside")
+    if presence.has_left:
+        return _describe(presence.visitor, state="absent", reason=presence.health.own_failure or "it has left")
+    if sighting.silent_s > SILENT_AFTER_S:
+        return _describe(presence.visitor, state="silent", reason=f"no heartbeat for {sighting.silent_s:.0f} s")
+
+    if cause := presence.health.unwell_cause:
+        return _describe(presence.visitor, state="unwell", reason=cause)
+    return _describe(
+        presence.visitor, state=machine.attempt.phase.value, reason=_recall_fault(machine, presence.visitor)
+    )
+
+
+def _describe_others(machine: Machine, members: list[Visitor]) -> list[MachineOverview]:
+    """Return the machines that visit the lobby, have been refused, or are away after a fault."""
+    member_keys = {member.key for member in members}
+    visitors = [visitor for visitor in machine.lobby.visitors() if visitor.key not in member_keys]
+    others = [_describe_visitor(machine, visitor, state=visitor.stage) for visitor in visitors]
+
+    listed_ids = {visitor.machine_id for visitor in (machine.visitor, *members, *visitors)}
+    absent = [visitor for visitor in machine.quarantine.machines() if visitor.machine_id not in listed_ids]
+    return others + [_describe_visitor(machine, visitor, state="absent") for visitor in absent]
+
+
+def _describe_visitor(machine: Machine, visitor: Visitor, *, state: str) -> MachineOverview:
+    exclusion = machine.quarantine.exclusion(visitor.machine_id)
+    if exclusion and state != "refused":
+        return _describe(visitor, state="outside", reason=exclusion.cause, wait_s=exclusion.remaining_s)
+    return _describe(visitor, state=state, reason=visitor.obstacle or _recall_fault(machine, visitor))
+
+
+def _describe(visitor: Visitor, **facts: Any) -> MachineOverview:
+    return MachineOverview(id=visitor.machine_id, host=visitor.host, address=visitor.address, **facts)
+
+
+def _recall_fault(machine: Machine, visitor: Visitor) -> str:
+    cause = machine.quarantine.last_cause(visitor.machine_id)
+    return f"earlier, {cause}" if cause else ""
+
+
+def _read_last_evaluation(run_dir: Path) -> dict[str, Any]:
+    with suppress(OSError, ValueError, IndexError):
+        *lines, _unfinished = (run_dir / "metrics.jsonl").read_bytes().split(b"\n")
+        return json.loads(lines[-1])
+    return {}

@@ -1,0 +1,35 @@
+"""Mishaps of one machine of `decent join`. Each strikes while a file of its name is in the working directory.
+
+Every Python process of the machine runs this file at its start. See Machine.allow_mishaps().
+"""
+
+import os
+import signal
+import sys
+
+
+def break_imports():
+    """Make the workers fail before any code of the project runs, as after the removal of a package."""
+    is_worker = "DECENT_JOIN_NOTES" in os.environ
+    if is_worker and os.path.exists("broken_import"):
+        sys.modules["model"] = None
+
+
+def vanish_in_the_rendezvous(event, arguments):
+    """Kill the command after it has got a place in a round, and before its workers have ranks."""
+    if event != "import" or arguments[0] != "decent.join.agent":
+        return
+
+    from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
+
+    def assign_ranks(*args, original=SimpleElasticAgent._assign_worker_ranks):
+        if os.path.exists("power_failure"):
+            os.kill(os.getpid(), signal.SIGKILL)
+        return original(*args)
+
+    SimpleElasticAgent._assign_worker_ranks = assign_ranks
+
+
+if __name__ == "__main__":
+    break_imports()
+    sys.addaudithook(vanish_in_the_rendezvous)
