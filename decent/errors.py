@@ -54,6 +54,12 @@ class NonFiniteLoss(RuntimeError):
     exit_code = 1
 
 
+class FaultyDevice(RuntimeError):
+    """This rank's result is not finite, although that of other machines is. The model is not at fault."""
+
+    exit_code = 1
+
+
 def first_line(error: BaseException) -> str:
     """Return the first line of an error's message, without the source location and boilerplate that gloo adds."""
     lines = str(error).strip().splitlines()

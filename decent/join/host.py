@@ -16,6 +16,7 @@ from decent.join.orders import Orders
 from decent.join.overview import Overview
 from decent.join.status import Status
 from decent.join.survey import survey
+from decent.join.version import Version
 from decent.ranks.attempt import Phase
 from decent.ranks.launch import Note
 from decent.run.reporting.run_log import LINE_FORMAT
@@ -26,16 +27,15 @@ class Host:
 
     Args:
         settings: the TOML table, without the keys that each machine sets for itself.
-        commit: of this checkout, or "".
     """
 
     def __init__(
-        self, machine: Machine, settings: dict[str, Any], *, run_dir: Path, commit: str, store_port: int
+        self, machine: Machine, settings: dict[str, Any], *, run_dir: Path, version: Version, store_port: int
     ) -> None:
         self.has_finished = False
         self._machine = machine
         self._settings = settings
-        self._commit = commit
+        self._version = version
         self._store_port = store_port
         self._run_dir = run_dir
         self._orders = Orders(run_dir)
@@ -47,7 +47,8 @@ class Host:
         state = "starting" if machine.attempt.phase is Phase.STARTING else "training"
         return Status(
             state="finished" if self.has_finished else state,
-            commit=self._commit,
+            commit=self._version.commit,
+            changes=dict(self._version.changes),
             store_port=self._store_port,
             settings=self._settings,
             run=machine.notes.read(Note.RUN),

@@ -16,6 +16,7 @@ from decent.join.lobby import MAX_REFUSALS, Visitor
 from decent.join.machine import Machine
 from decent.join.presence import Presence, Sighting
 from decent.join.status import receiving, visit
+from decent.join.version import Version
 from decent.ranks.attempt import Phase
 from decent.ranks.launch import Notes
 from decent.run.reporting.pace_report import MachinePace, PaceReport
@@ -44,7 +45,7 @@ def first_machine(directory):
     ]
     machine.attempt.report_pace(PaceReport(step=400, n_steps=1000, step_s=3, machines=parts).model_dump())
 
-    host = Host(machine, {}, run_dir=run_dir, commit="", store_port=1)
+    host = Host(machine, {}, run_dir=run_dir, version=Version(), store_port=1)
     port = free_port()
     with receiving(ADDRESS, port, host.describe, host.receive, refuse=host.refuse, survey=host.survey):
         yield SimpleNamespace(machine=machine, host=host, port=port, arguments=[ADDRESS, f"--port={port}"])

@@ -1,0 +1,128 @@
+"""A copy of the program's Python sources, so that editing or pulling the checkout does not change a running command.
+
+The workers restart at every change of members, and some modules are imported long after the start. So `decent join`
+copies the sources once, and it and its workers import from that copy. Only the code comes from there: a module's
+__file__ and __path__, sys.path and the working directory still name the checkout, so all other files are found, and
+written, where they always are. A traceback names the copy, whose lines are the ones that ran.
+
+A worker starts through this file, which therefore imports nothing of the project:
+
+    python snapshot.py COPY_DIRECTORY train.py ARGUMENTS...
+"""
+
+import os
+import shutil
+import sys
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+from pathlib import Path
+from types import ModuleType
+
+
+class Snapshot:
+    """Finds modules in a directory that holds the copy of /a/b.py as a/b.py. It belongs into sys.meta_path."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+
+    def copy_of(self, path: str | Path) -> str:
+        return f"{self.directory}{os.path.abspath(path)}"
+
+    def original_of(self, path: str) -> str:
+        return path.removeprefix(str(self.directory))
+
+    def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
+        """Return the spec of a module that has been copied, or None to leave it to the usual search."""
+        entries = [entry for entry in (sys.path if path is None else path) if isinstance(entry, str)]
+        copies_first = [place for entry in entries for place in (self.copy_of(entry), entry)]
+        spec = PathFinder.find_spec(name, copies_first, target)
+        if spec is None or spec.origin is None or not Path(spec.origin).is_relative_to(self.directory):
+            return None
+
+        # The loader keeps the path of the copy.
+        spec.origin = self.original_of(spec.origin)
+        if spec.submodule_search_locations:
+            spec.submodule_search_locations = [self.original_of(place) for place in spec.submodule_search_locations]
+        return spec
+
+    def install(self) -> None:
+        sys.meta_path.insert(sys.meta_path.index(PathFinder), self)
+
+
+@contextmanager
+def frozen_sources(root: Path, directory: Path) -> Generator[None]:
+    """Copy the sources of the program in `root` to an empty directory, and import from there during the block."""
+    snapshot = Snapshot(directory)
+    package = Path(__file__).parents[1]  # An installed package is not inside the program, but around it.
+    for source in {*list_sources(root), *_list_package(package)}:
+        copy = Path(snapshot.copy_of(source))
+        copy.parent.mkdir(parents=True, exist_ok=True)
+        shutil.copyfile(source, copy)
+
+    snapshot.install()
+    try:
+        yield
+    finally:
+        sys.meta_path.remove(snapshot)
+
+
+def python_arguments(script: Path) -> list[str]:
+    """Return the arguments with which Python runs a script on the same sources as this process."""
+    for finder in sys.meta_path:
+        if isinstance(finder, Snapshot):
+            return [finder.copy_of(__file__), str(finder.directory), str(script)]
+    return [str(script)]
+
+
+def list_sources(root: Path) -> Iterator[Path]:
+    """Yield the Python files in `root`, in its directories, and in the packages inside those.
+
+    Other directories further down are left out: they may hold an environment, or a corpus of source code.
+    """
+    yield from _list_modules(root)
+    for directory in _list_directories(root):
+        yield from _list_package(directory)
+
+
+def _list_package(directory: Path) -> Iterator[Path]:
+    yield from _list_modules(directory)
+    for subdirectory in _list_directories(directory):
+        if os.path.isfile(subdirectory / "__init__.py"):
+            yield from _list_package(subdirectory)
+
+
+def _list_modules(directory: Path) -> Iterable[Path]:
+    return [path for path in _list_entries(directory) if path.suffix == ".py" and os.access(path, os.R_OK)]
+
+
+def _list_directories(directory: Path) -> Iterable[Path]:
+    return [path for path in _list_entries(directory) if path.name.isidentifier() and os.path.isdir(path)]
+
+
+def _list_entries(directory: Path) -> list[Path]:
+    with suppress(OSError):  # Python could not import from it either.
+        return list(directory.iterdir())
+    return []
+
+
+def _run_script() -> None:
+    """Run the copy of a script as `python script` would run the original."""
+    _, directory, script, *arguments = sys.argv
+    snapshot = Snapshot(Path(directory))
+    snapshot.install()
+
+    sys.argv = [script, *arguments]
+    if not sys.flags.safe_path:
+        sys.path[0] = os.path.dirname(script)
+
+    loader = SourceFileLoader("__main__", snapshot.copy_of(script))
+    module = ModuleType("__main__")
+    module.__file__ = script
+    module.__loader__ = loader
+    sys.modules["__main__"] = module
+    loader.exec_module(module)
+
+
+if __name__ == "__main__":
+    _run_script()

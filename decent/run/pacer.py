@@ -1,0 +1,220 @@
+"""Following the machines' speeds during a `decent join` run, and splitting the batch anew when they have changed.
+
+Every rank times its own compute, without its waits for the others. The timings are shared once per round, which lasts
+ROUND_S seconds or one step, and are read a round later, so that nobody waits for them:
+
+    round            1       2       3       4       5
+    rank 1 takes     slow    slow    slow    slow    slow | the batch is split anew
+    all ranks read           1       2       3       4
+
+All ranks have the same timings, and so decide alike. The workers do not restart: they only take other sequences, and
+the backend weights them accordingly.
+"""
+
+import math
+from collections import deque
+from collections.abc import Sequence
+from typing import NamedTuple
+
+from loguru import logger
+from torch.optim import Optimizer
+
+from decent.allreduce_dp import AllReduceDP
+from decent.backend import Backend
+from decent.ranks.attempt import Attempt
+from decent.ranks.gathering import Gathering
+from decent.replica.rejoining import as_rejoinable
+from decent.run.hardware import load_balance
+from decent.run.hardware.device import count_local_sequences
+from decent.run.hardware.load_balance import Speed
+from decent.run.hardware.stopwatch import Stopwatch
+from decent.run.job import Run
+from decent.run.reporting.metrics import finite_mean
+from decent.run.reporting.pace_report import MachinePace, PaceReport
+from decent.run.reporting.run_log import RunLog
+
+# With these, a change is followed within 100 s or 9 steps, whichever is longer, and a stall of under 20 s is not.
+ROUND_S = 8
+N_ROUNDS = 4
+
+
+class _Round(NamedTuple):
+    """One rank's means over the steps of a round. A time is NaN if its device has not yet finished any step."""
+
+    n_sequences: float
+    compute_s: float  # loading the batch, forward and backward
+    update_s: float
+    step_s: float  # including the waits
+    loss: float
+
+    @property
+    def speed(self) -> Speed:
+        return Speed(self.compute_s / self.n_sequences, self.update_s)
+
+    @property
+    def is_timed(self) -> bool:
+        return all(0 < seconds < math.inf for seconds in (self.compute_s, self.step_s))
+
+
+class Pacer:
+    """Times the steps, reports the pace for `decent status`, and lets train.shares = "auto" follow it."""
+
+    def __init__(self, run: Run, log: RunLog, model: Backend, optimizer: Optimizer | None) -> None:
+        assert run.members is not None, "only `decent join` has a pacer"
+        self._run = run
+        self._log = log
+        self._model = model
+        self._machines = {run.members.name_of(machine.ranks[0]): machine for machine in run.members.machines}
+
+        self._step_watch = Stopwatch(run.world.device)
+        self._compute_watch = Stopwatch(run.world.device)
+        self._update_watch = Stopwatch(run.world.device)
+        if optimizer is not None:
+            optimizer.register_step_pre_hook(lambda *_: self._update_watch.start())
+            optimizer.register_step_post_hook(lambda *_: self._update_watch.stop())
+
+        self._round_began_s = 0.0
+        self._all_reduce_wait_s = 0.0  # DDP's total at the start of this round
+        self._gathering: Gathering | None = None
+        self._speeds: deque[list[Speed]] = deque(maxlen=N_ROUNDS)  # by round and rank
+        self._refused_shares: tuple[int, ...] | None = None
+
+    def begin_step(self) -> None:
+        self._step_watch.start()
+        self._compute_watch.start()
+
+    def end_backward(self) -> None:
+        self._compute_watch.stop()
+
+    def end_step(self) -> None:
+        self._step_watch.stop()
+
+    def follow_speeds(self, steps_done: int) -> bool:
+        """End the round if that is due. Return whether the run has other shares now. A collective, before a step."""
+        now_s = self._run.stop.age_s  # This clock is the same on all ranks. It reads 0 in the first steps.
+        self._round_began_s = self._round_began_s or now_s
+        if now_s <= self._round_began_s + ROUND_S:
+            return False
+        self._round_began_s = now_s
+
+        previous = self._gathering
+        self._gathering = Gathering(self._end_round())
+        if previous is None:
+            return False
+
+        by_rank = [_Round(*numbers) for numbers in previous.result()]
+        if not all(round_.is_timed for round_ in by_rank):
+            return False
+        self._report(steps_done, by_rank)
+
+        self._speeds.append([round_.speed for round_ in by_rank])
+        if self._run.cfg.train.shares != "auto" or len(self._speeds) < N_ROUNDS:
+            return False
+        return self._split_if_faster(steps_done)
+
+    def _end_round(self) -> _Round:
+        """Return this rank's means since the last call."""
+        compute = self._compute_watch.take()
+        update = self._update_watch.take()
+
+        # DDP waits for the slowest rank inside backward.
+        if isinstance(self._model, AllReduceDP):
+            wait_s = self._model.traffic.wait_s
+            compute = compute._replace(total_s=compute.total_s - (wait_s - self._all_reduce_wait_s))
+            self._all_reduce_wait_s = wait_s
+
+        return _Round(
+            n_sequences=count_local_sequences(self._run.cfg, self._run.world),
+            compute_s=compute.mean_s,
+            update_s=update.mean_s if update.n_laps else 0.0,
+            step_s=self._step_watch.take().mean_s,
+            loss=self._log.recent_loss,
+        )
+
+    def _split_if_faster(self, steps_done: int) -> bool:
+        run = self._run
+        old_shares = run.world.shares
+        shares = load_balance.propose_shares(old_shares, self._speeds)
+        if shares is None:
+            return False
+        if self._refused_shares and not load_balance.differ_much(shares, self._refused_shares):
+            return False
+
+        speeds = load_balance.median_speeds(self._speeds)
+        imbalance = self._describe_imbalance(old_shares, speeds)
+        try:
+            self._weigh(shares, steps_done)
+        except ValueError as error:  # All ranks get it: int8 does not support every weighting of every topology.
+            logger.warning(f"{imbalance}, but the batch cannot be split accordingly: {error}")
+            self._refused_shares = shares
+            self._weigh(old_shares, steps_done)
+            return False
+
+        run.set_shares(shares)
+        changes = self._describe_changes(old_shares)
+        logger.info(f"{imbalance}, so the batch is split anew after step {steps_done}: {changes}")
+        load_balance.warn_of_slowing_nodes(
+            sum(shares), speeds, run.world, is_balanced=True, advise_removal=run.membership.advise_removal
+        )
+
+        # The timings so far are those of other batch sizes.
+        self._speeds.clear()
+        self._gathering = None
+        run.world.synchronize()
+        self._end_round()
+        return True
+
+    def _weigh(self, shares: tuple[int, ...], steps_done: int) -> None:
+        """Tell the backend the new shares. A collective."""
+        # The state of gossip's codecs depends on the weights, so they start anew, as after a change of members.
+        if self._run.cfg.train.backend_facts.gossips:
+            backend = as_rejoinable(self._model)
+            backend.rejoin(backend.exchange_settings(), step=steps_done, has_newcomers=False)
+        self._model.weigh(shares)
+
+    def _describe_imbalance(self, shares: Sequence[int], speeds: Sequence[Speed]) -> str:
+        step_ms = {
+            name: 1e3 * max(speeds[rank].step_s(shares[rank]) for rank in machine.ranks)
+            for name, machine in self._machines.items()
+        }
+        slowest = max(step_ms, key=step_ms.__getitem__)
+        fastest = min(step_ms, key=step_ms.__getitem__)
+        if slowest == fastest:
+            return f"The workers of {slowest} differ in speed"
+        return (
+            f"{slowest} computes for {step_ms[slowest]:,.0f} ms per step, and {fastest} for {step_ms[fastest]:,.0f} ms"
+        )
+
+    def _describe_changes(self, old_shares: Sequence[int]) -> str:
+        shares = self._run.world.shares
+        changes = []
+        for name, machine in self._machines.items():
+            old_size = sum(old_shares[rank] for rank in machine.ranks)
+            new_size = sum(shares[rank] for rank in machine.ranks)
+            changes.append(f"{name} {old_size} -> {new_size}")
+        return f"{', '.join(changes)} sequences"
+
+    def _report(self, steps_done: int, by_rank: Sequence[_Round]) -> None:
+        world = self._run.world
+        train = self._run.cfg.train
+        if world.rank != 0:
+            return
+
+        machines = []
+        for name, machine in self._machines.items():
+            rounds = [by_rank[rank] for rank in machine.ranks]
+            batch_size = round(sum(round_.n_sequences for round_ in rounds))
+            busy_s = max(round_.compute_s + round_.update_s for round_ in rounds)
+            loss = finite_mean(round_.loss for round_ in rounds)
+            pace = MachinePace(
+                name=name,
+                address=machine.address,
+                batch_size=batch_size,
+                share=batch_size / train.global_batch_size,
+                tokens_per_s=batch_size * train.context_length / busy_s,
+                loss=loss if math.isfinite(loss) else None,
+            )
+            machines.append(pace)
+
+        report = PaceReport(step=steps_done, n_steps=train.n_steps, step_s=by_rank[0].step_s, machines=machines)
+        Attempt.of(world).report_pace(report.model_dump())

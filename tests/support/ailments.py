@@ -1,0 +1,87 @@
+"""Faults of a machine that is alive but unwell. A worker calls one before train.py: see `on_ranks`."""
+
+import os
+import socket
+import time
+from types import SimpleNamespace
+
+import torch
+
+from decent.run import pacer
+from decent.run.hardware import load_balance
+from decent.run.loop import Loop
+from decent.transport import background
+
+
+def on_ranks(ranks, ailment, **options):
+    """Return the argument `first` of `Launcher.run` with which these ranks call a function of this module."""
+    call = f"{ailment.__name__}(**{options!r})"
+    return f"from {__name__} import *\nif int(os.environ.get('RANK', 0)) in {list(ranks)}:\n    {call}\n"
+
+
+def around_model(before=None, after=None):
+    """Call `before(step, n_sequences)` and `after(step, loss)` around the forward passes of the training steps."""
+    steps = []
+
+    def next_batch(loop, original=Loop.next_batch):
+        steps.append(loop.step + 1)
+        return original(loop)
+
+    def pre_hook(module, inputs):
+        if before and steps and type(module).__name__ == "GPT" and module.training:
+            before(steps[-1], len(inputs[0]))
+
+    def hook(module, _, outputs):
+        if after and steps and type(module).__name__ == "GPT" and module.training:
+            return outputs[0], after(steps[-1], outputs[1])
+
+    Loop.next_batch = next_batch
+    torch.nn.modules.module.register_module_forward_pre_hook(pre_hook)
+    torch.nn.modules.module.register_module_forward_hook(hook)
+
+
+def simulate_compute(slow_steps=(), factor=10):
+    """Make every sequence take 10 s on the clock that times the device, or `factor` times that in some steps.
+
+    Nothing sleeps, and every step is a round of the pacer, so the outcome does not depend on the computer's load.
+    """
+    clock = SimpleNamespace(added_s=0.0, perf_counter=lambda: time.perf_counter() + clock.added_s)
+    background.time = clock
+    pacer.ROUND_S = 0
+
+    def compute(step, n_sequences):
+        clock.added_s += 10 * n_sequences * (factor if step in slow_steps else 1)
+
+    around_model(before=compute)
+    load_balance._time_pass = lambda *_: 1.0  # All ranks are equal at the start.
+    load_balance._time_update = lambda *_: 0.0
+
+
+def sleep_in_steps(seconds):
+    around_model(before=lambda *_: time.sleep(seconds))
+
+
+def spoil_gradients(steps, *, spoils_loss=False):
+    """Make the gradient of these steps NaN, and perhaps their loss too."""
+
+    def spoil(step, loss):
+        if step in steps and spoils_loss:
+            return loss * torch.nan
+        if step in steps:
+            loss.register_hook(lambda gradient: gradient * torch.nan)
+        return loss
+
+    around_model(after=spoil)
+
+
+def spoil_evaluations():
+    def hook(module, _, outputs):
+        if type(module).__name__ == "GPT" and not module.training:
+            return outputs[0], outputs[1] * torch.nan
+
+    torch.nn.modules.module.register_module_forward_hook(hook)
+
+
+def name_hosts():
+    """Give every rank a host name of its own."""
+    socket.gethostname = lambda: f"host{os.environ['RANK']}"
