@@ -314,8 +314,8 @@ class LlamaArchitecture(Architecture):
         }
 
     def saved_values_per_block(self) -> int:
-        # Each norm keeps 3 C, attention 4 C, and the MLP 4 F.
-        return 10 * self.cfg.n_embd + 4 * self.mlp_width
+        # Each norm keeps 3 C, attention 5 C, and the MLP 4 F.
+        return 11 * self.cfg.n_embd + 4 * self.mlp_width
 
     def saved_bytes_per_block(self) -> int:
         # Of GPT-2's 37 C, 16 C are its MLP's two tensors in bfloat16. Here the MLP keeps three.

@@ -1,13 +1,27 @@
-"""Small untrained models, saved in the format of train.py."""
+"""Small untrained models, saved in the format of train.py or of transformers."""
 
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import torch
 
 from config import ModelConfig
 from model import GPT
 
+if TYPE_CHECKING:
+    from transformers import LlamaForCausalLM
+
 CONTEXT = 16
+LLAMA_SETTINGS = {
+    "num_hidden_layers": 2,
+    "num_attention_heads": 4,
+    "num_key_value_heads": 2,
+    "hidden_size": 16,
+    "intermediate_size": 24,
+    "vocab_size": 300,
+    "max_position_embeddings": 40,
+    "tie_word_embeddings": True,
+}
 
 
 def save_model(path: Path, *, vocab_size: int = 50304, bias: bool = False) -> GPT:
@@ -21,4 +35,17 @@ def save_model(path: Path, *, vocab_size: int = 50304, bias: bool = False) -> GP
         # If sampling failed to mask the padding tokens, it would nearly always pick one.
         model.wte.weight[50257:] *= 1e3
     torch.save({"model": model.state_dict(), "model_config": cfg.model_dump(), "context_length": CONTEXT}, path)
+    return model
+
+
+def save_llama(directory: Path, **settings: object) -> "LlamaForCausalLM":
+    """Write a small Llama with transformers, and return it. Its weights are so large that every setting matters."""
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    torch.manual_seed(0)
+    model = LlamaForCausalLM(LlamaConfig(**(LLAMA_SETTINGS | settings))).eval()
+    with torch.no_grad():
+        for p in model.parameters():
+            p.add_(torch.randn_like(p), alpha=0.3)
+    model.save_pretrained(directory)
     return model

@@ -50,6 +50,12 @@ def test_training_step_blocks_on_the_gpu_only_where_expected(launcher, dtype, op
     assert set(run.stdout.splitlines()) == EXPECTED_WAITS | in_first_step
 
 
+@pytest.mark.parametrize("dtype", ["bfloat16", "float16"])
+def test_llama_blocks_on_the_gpu_no_more_than_gpt2(launcher, dtype):
+    run = run_on_fake_gpu(launcher, dtype, "model.architecture=llama", "model.n_kv_heads=1", "train.optim.name=muon")
+    assert set(run.stdout.splitlines()) == EXPECTED_WAITS
+
+
 @pytest.mark.parametrize("says_gb", [24, 60])
 def test_micro_batch_size_fills_a_24_gb_gpu(launcher, says_gb):
     """One GPT-2 layer trains on 480 sequences, even if the GPU overstates its memory. A resume keeps the size."""

@@ -12,6 +12,7 @@ from torch import nn
 
 import config
 from config import OPTIMIZERS, OptimConfig
+from decent.models.factory import build_model
 from decent.run.checkpoint.storage import map_tensors
 from optim import AccumAdamW, PlainOptimizer, build_optimizer, find_optimizer
 from tests.support.launcher import ROOT
@@ -118,3 +119,16 @@ def test_infinite_gradients_skip_the_step_without_a_gpu_sync(name, unscales):
         torch.testing.assert_close(ours, theirs, msg="multiply each change of a state by keep")
         momenta = [[o.state[p]["exp_avg"] for p in params] for o, params in ((scaled, ours), (plain, theirs))]
         torch.testing.assert_close(*momenta, msg="multiply their change by keep")
+
+
+def test_muon_does_not_take_an_mlp_of_three_times_the_width_for_a_fused_qkv():
+    torch.manual_seed(0)
+    cfg = config.ModelConfig(architecture="llama", n_layers=1, n_heads=1, n_embd=4, mlp_width=12, vocab_size=5)
+    llama = build_model(cfg, 4)
+    weight = llama.h[0].mlp.up_proj.weight
+    weight.detach().zero_()
+    weight.grad = torch.randn(12, 4) * torch.tensor([1.0, 1, 100]).repeat_interleave(4)[:, None]
+
+    build_optimizer(llama, OptimConfig(name="muon"), lr=0.1, embedding=llama.wte.weight).step()
+    first, _, last = weight.detach().chunk(3)
+    assert last.norm() > 5 * first.norm()  # Orthogonalized separately, the three parts would move equally far.

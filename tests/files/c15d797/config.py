@@ -1,0 +1,744 @@
+"""Schema of the TOML configuration: every key with its type, bounds, default and description.
+
+`load_config` checks everything that does not depend on the machine or the number of workers. key(), Section,
+parsing and error reporting are in decent/settings/. scripts/print_configuration.py generates docs/configuration.md from
+this file.
+"""
+
+import math
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple, Self
+
+import tomli_w
+from pydantic import (
+    Field,
+)
+
+from decent.codecs.facts import CODECS
+from decent.settings import batch_sizes, config_file
+from decent.settings.foreign_names import FOREIGN_NAMES
+from decent.settings.schema import KeyFacts, Section, flatten, key
+from decent.settings.schema import Scope as Scope
+from decent.settings.values import (
+    Count,
+    Fraction,
+    Length,
+    Name,
+    NonNegative,
+    Number,
+    PathText,
+    Positive,
+    Timeout,
+    should_be,
+)
+from decent.topology import TOPOLOGIES
+
+Sampling = Literal["random", "epochs"]
+
+
+class OptimizerFacts(NamedTuple):
+    """An entry of OPTIMIZERS. The constructor receives lr, and every key of [train.optim] that it has a parameter for.
+
+    Attributes:
+        kind: The module and class. A leading dot stands for optim/.
+        betas: The default of train.optim.betas.
+        shares_from: Gossip averages the momentum if train.optim.mean_of is at least this: 1 is always, inf is never.
+        n_states: The number of state tensors for a hidden weight matrix, and for any other parameter.
+        hidden: Whether the hidden weight matrices form a parameter group of their own, with group["hidden"] = True.
+        shares_signs: Whether the momentum is also averaged under int1, which sends only its signs.
+    """
+
+    kind: str
+    betas: tuple[float, float]
+    shares_from: float
+    n_states: tuple[int, int]
+    hidden: bool = False
+    shares_signs: bool = True
+
+
+OPTIMIZERS = {
+    "accumadamw": OptimizerFacts(".accum_adamw.AccumAdamW", (0.9, 0.98), shares_from=2, n_states=(3, 3)),
+    "adamw": OptimizerFacts("torch.optim.AdamW", (0.9, 0.95), shares_from=math.inf, n_states=(2, 2)),
+    "muon": OptimizerFacts(".muon.Muon", (0.9, 0.95), shares_from=1, n_states=(1, 2), hidden=True, shares_signs=False),
+}
+
+
+class BackendFacts(NamedTuple):
+    """An entry of BACKENDS. What a backend can do follows from this entry, never from its name.
+
+    Attributes:
+        comm_dtypes: The supported values of train.comm_dtype, from the widest to the narrowest. Unless "auto" is
+            among them, it stands for the narrowest.
+        keys: The keys of [train] that belong to this backend. Backends that do not list them refuse them.
+        gossips: Whether it uses train.topology, and averages the momentum of optimizers that need it.
+        replicas_are_equal: Whether all workers have identical parameters and optimizer state after every step.
+        streams: Whether it is streaming DiLoCo, which averages a fragment over all workers in every step.
+    """
+
+    comm_dtypes: tuple[str, ...]
+    keys: tuple[str, ...] = ()
+    gossips: bool = False
+    replicas_are_equal: bool = False
+    streams: bool = False
+
+
+# `data_parallel` in train.py builds the wrapper of each backend.
+BACKENDS: dict[str, BackendFacts] = {
+    "decentdp": BackendFacts(tuple(CODECS), keys=("fragments", "island_size"), gossips=True),
+    "pytorchddp": BackendFacts(("float32", "bfloat16"), replicas_are_equal=True),
+    "diloco": BackendFacts(("float32", "int8"), keys=("outer_every", "outer_lr", "outer_momentum")),
+}
+
+# train.streaming replaces the entry of "diloco" with this one. It always sends int2, so comm_dtype selects nothing.
+_STREAMING = BackendFacts(
+    ("float32", "auto"), keys=("streaming", "fragments", "island_size", "outer_lr", "outer_momentum"), streams=True
+)
+
+# The defaults of the keys of [train] that depend on train.streaming, by its value.
+_DEFAULTS_BY_STREAMING: dict[str, dict[bool, object]] = {
+    "fragments": {False: 1, True: "auto"},
+    "outer_lr": {False: 0.7, True: None},
+    "outer_momentum": {False: 0.5, True: None},
+}
+
+
+def _facts_of(backend: str, streaming: object) -> BackendFacts | None:
+    """Return the facts for values of train.backend and train.streaming, or None if the backend is unknown."""
+    return _STREAMING if backend == "diloco" and streaming is True else BACKENDS.get(backend)
+
+
+# Datasets with their own tokenizer set the default of model.vocab_size.
+_VOCAB_SIZES = {"sotu-4096": 4096}
+
+# Weights & Biases refuses project names that break these limits.
+_WANDB_FORBIDDEN_CHARS = "/\\#?%:"
+_WANDB_MAX_CHARS = 128
+
+if TYPE_CHECKING:  # A type checker cannot evaluate a Literal that is built from a table.
+    Backend = str
+    CommDtype = str
+    OptimizerName = str
+    TopologyName = str
+else:
+    Backend = Literal[*BACKENDS]
+    CommDtype = Literal[*CODECS]
+    OptimizerName = Literal[*OPTIMIZERS]
+    TopologyName = Literal[*TOPOLOGIES]
+
+
+Beta2 = Annotated[float, Field(gt=0, lt=1)]  # At 0, Adam would divide by the newest gradient alone, which may be tiny.
+Seed = Annotated[int, Field(ge=0, lt=2**63)]
+VocabSize = Annotated[int, Field(ge=1, le=2**16)]  # Tokens are stored as uint16.
+GossipEvery = Annotated[Count | Literal["auto"], should_be('a positive integer or "auto"')]
+IslandSize = Annotated[Count | Literal["node"], should_be('a positive integer or "node"')]
+Shares = Annotated[
+    Literal["equal", "auto"] | Annotated[list[Positive], Field(min_length=1)],
+    should_be('"equal", "auto", or a list of positive numbers such as [3,1]'),
+]
+
+
+def _default_of(name: str) -> Callable[[dict[str, Any]], object]:
+    return lambda train: _DEFAULTS_BY_STREAMING[name][train.get("streaming", False)]
+
+
+class LogConfig(Section):
+    wandb_log: bool = key(
+        True, "Log to Weights & Biases. Without a login, the run is logged offline.", scope="first node"
+    )
+    wandb_project: str = key(
+        "gpt2-owt",
+        "Weights & Biases project. `WANDB_PROJECT` takes precedence over the default.",
+        scope="first node",
+        is_text=True,
+    )
+    interval: Count | None = key(None, "Steps between progress lines in the log. Unset: about one line per minute.")
+    eval_interval: Count = key(1000, "Steps between evaluations.")
+    eval_steps: Count = key(200, "Global batches per evaluation, for each of the training and validation splits.")
+    eval_full: bool = key(False, "Compute the validation loss on the whole split, regardless of `eval_steps`.")
+    checkpoint_interval: Count | None = key(
+        None,
+        "Steps between checkpoints. Unset: `eval_interval`. After half an hour without a checkpoint, an extra one is "
+        "written.",
+    )
+    keep_checkpoints: Count = key(
+        2,
+        "Number of most recent checkpoints to keep. Checkpoints that are written by the half-hour timer, on a signal "
+        "or during a loss spike do not count toward this number.",
+    )
+    keep_interval: Count | None = key(
+        None, "Steps between permanent checkpoints, which are kept in addition to `keep_checkpoints`. Unset: none."
+    )
+    run_name: Name | None = key(
+        None, "Name of the run directory. Unset: the SLURM job ID, or else a timestamp.", scope="launch", is_text=True
+    )
+
+    def _find_conflicts(self) -> Iterator[str]:
+        project = self.wandb_project
+        is_invalid = len(project) > _WANDB_MAX_CHARS or any(char in project for char in _WANDB_FORBIDDEN_CHARS)
+        if self.wandb_log and is_invalid:
+            yield (
+                f"log.wandb_project = {config_file.quote(project)} is not a valid Weights & Biases project name: "
+                f"use at most {_WANDB_MAX_CHARS} characters and none of {' '.join(_WANDB_FORBIDDEN_CHARS)}, "
+                "as in log.wandb_project=gpt2 (WANDB_ENTITY selects the user or team)"
+            )
+
+
+class OptimConfig(Section):
+    name: OptimizerName = key(
+        "accumadamw", "Optimizer. `muon` is Muon for hidden matrices and AdamW for the rest.", affects_memory=True
+    )
+    betas: tuple[Fraction, Beta2] = Field(
+        default_factory=lambda optim: OPTIMIZERS[optim["name"]].betas,
+        strict=False,  # TOML has lists, but no tuples.
+        description="Decay rates of Adam's first and second moments. Default: "
+        + ", ".join(f"`{list(facts.betas)}` for `{name}`" for name, facts in OPTIMIZERS.items())
+        + ".",
+    )
+    momentum: Fraction = key(0.95, "`muon` only: momentum of the hidden matrices.")
+    eps: Positive = key(1e-8, "Adam's epsilon, added to the square root of the second moment.")
+    weight_decay: NonNegative = key(0.1, "Decoupled weight decay of parameters with two or more dimensions.")
+    accum_steps: Count = key(
+        8,
+        "`accumadamw` only: steps between updates of the moments. Try half the number of workers. This is not "
+        "gradient accumulation: see `train.micro_batch_size` for that.",
+    )
+    mean_of: Count = key(
+        1,
+        "`accumadamw` only: above 1, gossip workers average their momentum, and the gradient noise in the second "
+        "moment is divided by this number. Try 8 for 4 workers and 16 for 16 workers, with `accum_steps = 1` and "
+        "`nesterov = true`.",
+        affects_memory=True,
+    )
+    nesterov: bool = key(False, "`accumadamw` only: use Nesterov momentum.")
+    embedding_lr_factor: Positive = key(1.0, "Learning rate multiplier of the token embedding (and tied output layer).")
+    embedding_beta2: Beta2 | None = key(None, "Second-moment decay rate of the token embedding. Unset: `betas[1]`.")
+
+    @property
+    def facts(self) -> OptimizerFacts:
+        return OPTIMIZERS[self.name]
+
+
+class LRSchedule(Section):
+    name: Literal["cosine", "constant", "wsd"] = key(
+        "cosine",
+        "What follows the linear warmup. `cosine` decays to `eta_min`, and `constant` stays at `lr`. `wsd` (warmup, "
+        "stable, decay) stays at `lr`, and decays linearly to `eta_min` in the last `decay_steps`; the checkpoint "
+        "before the decay is kept permanently.",
+    )
+    lr: NonNegative = key(6e-4, "Peak learning rate, reached at the end of the warmup.")
+    warmup_steps: Number = key(2000, "Warmup steps. Must be less than `train.n_steps`.")
+    decay_steps: Count | None = key(None, "`wsd` only: steps of the final decay. Unset: a fifth of `train.n_steps`.")
+    eta_min: NonNegative = key(6e-5, "Learning rate of the last step. Must not exceed `lr`. `constant` ignores it.")
+
+    def _find_conflicts(self) -> Iterator[str]:
+        if self.decay_steps and self.name != "wsd":
+            yield (
+                f'train.lr_schedule.decay_steps = {self.decay_steps} applies to the schedule "wsd", not "{self.name}": '
+                "remove it, or pass train.lr_schedule.name=wsd"
+            )
+        if self.eta_min > self.lr and self.name != "constant":
+            yield (
+                f"train.lr_schedule.eta_min = {self.eta_min} must not exceed train.lr_schedule.lr = {self.lr}: "
+                f"lower it, as in train.lr_schedule.eta_min={self.lr / 10:g}"
+            )
+
+
+class TrainConfig(Section):
+    backend: Backend = key(
+        "decentdp",
+        "Data-parallel method: gossip (`decentdp`), PyTorch DDP (`pytorchddp`) or DiLoCo (`diloco`).",
+        identifies_run=True,
+        affects_memory=True,
+    )
+    streaming: bool = key(
+        False,
+        "`diloco` only: [streaming DiLoCo](method.md#streaming-diloco). Every step sends one of `fragments` in the "
+        "background, in two bits per value, and no worker waits for an outer step.",
+        affects_memory=True,
+    )
+    n_steps: Length = key(600_000, "Total number of optimizer steps.")
+    max_tokens: Length | None = key(
+        None,
+        "Length of the run in tokens, such as `1e10`. It replaces `n_steps` by the number of whole steps that fit. On "
+        "the command line, the later of the two keys applies.",
+    )
+    patience: Count | None = key(
+        None,
+        "Early stopping: the run finishes after this many evaluations in a row without a new lowest validation loss. "
+        "It does not decay the learning rate first, so it suits fine-tuning. Unset: off.",
+    )
+    global_batch_size: Count = key(
+        480,
+        "Sequences per step, summed over all workers. With equal `shares`, the number of workers must divide it, "
+        "except in elastic runs.",
+    )
+    micro_batch_size: Count | None = key(
+        None,
+        "Maximum sequences per forward and backward pass. Larger local batches use gradient accumulation. Unset: as "
+        "many as fit in GPU memory, or without CUDA as many as need about 3 GB.",
+        scope="inherited",
+    )
+    context_length: Count = key(1024, "Tokens per sequence.", identifies_run=True, affects_memory=True)
+    shares: Shares = key(
+        "equal",
+        'Per-worker batch sizes, for heterogeneous hardware. `"auto"` splits the global batch in proportion to '
+        "measured throughput. A list such as `[3,1]` gives the proportions, one per node or one per worker.",
+    )
+    sampling: Sampling = key(
+        "random",
+        '`"random"` draws sequences with replacement, as nanoGPT does. `"epochs"` reads every sequence once per epoch, '
+        "shuffled. A resumed run keeps the sampling with which it began.",
+    )
+    seed: Seed = key(42, "Random seed for initialization, batches and dropout.", identifies_run=True)
+    grad_norm_clip: NonNegative = key(1.0, "Maximum global norm of each worker's gradient. 0 disables clipping.")
+    device: Literal["auto", "cpu", "cuda", "mps"] = key(
+        "auto",
+        '`"auto"` is CUDA if there is a GPU, and otherwise the CPU. `"mps"` (Apple silicon) is for one worker.',
+        scope="node",
+    )
+    compile: bool = key(
+        True,
+        "Compile the model with `torch.compile`. On a CPU, this needs a C++ compiler.",
+        scope="inherited",
+        affects_memory=True,
+    )
+    amp: bool = key(
+        True, "Mixed precision: bfloat16 if native, otherwise float16 on GPUs and float32 on CPUs.", affects_memory=True
+    )
+    comm_dtype: CommDtype = key(
+        "float32",
+        'Data type for communication. `"int1"` sends one sign per parameter, with error feedback; `"auto"` chooses '
+        "between int8 and int1 from the measured link. `decentdp` supports all values, but only float32 with the "
+        "`complete` topology. `pytorchddp` supports float32 and bfloat16 (sent as float16 on CPUs), and blocking "
+        '`diloco` float32 and int8. With these two, `"auto"` is the smaller type. Streaming always sends two bits.',
+        affects_memory=True,
+    )
+    transport: Literal["nccl", "host"] = key(
+        "nccl",
+        'How GPUs communicate. `"nccl"` uses NCCL throughout. `"host"` uses NCCL inside a node, and gloo through host '
+        "memory between nodes.",
+    )
+    silence_limit_s: Timeout | None = key(
+        None,
+        "Seconds after which an unreachable node counts as failed. Unset: 15 in elastic runs and SLURM jobs, which can "
+        "continue without the node or be requeued, and otherwise 180. Keep it below half of `timeout_s`.",
+    )
+    timeout_s: Timeout = key(600.0, "Seconds that a worker waits for another worker before it exits with an error.")
+    stop_on_nan: bool = key(True, "Stop the run if the loss is NaN or infinite. Existing checkpoints are kept.")
+    profile: Number = key(0, "Number of steps to profile, starting at the tenth. Each worker writes a trace. 0 is off.")
+
+    # Gossip and streaming DiLoCo
+    topology: TopologyName | None = key(
+        None,
+        "Which workers average their parameters in each step. Unset: `alternating-exp-ring` on an even number of "
+        "nodes, otherwise `exp` (or `ring`, if `shares` is set and the number of islands is not a power of two).",
+        needs_gossip=True,
+    )
+    fragments: GossipEvery = key(
+        _default_of("fragments"),
+        'Number of fragments into which the parameters are split. Each step sends one. `"auto"` measures the link, and '
+        "chooses the smallest number at which sending overlaps with compute. If the latency alone exceeds the compute "
+        'time, it lets sending lengthen the step by a fifth. Default: 1, or `"auto"` with `streaming`. A run\'s files '
+        "store this key under its former name, `gossip_every`, which is also accepted.",
+        stored_as="gossip_every",
+        affects_memory=True,
+    )
+    island_size: IslandSize = key(
+        1,
+        "Workers per island. An island all-reduces its gradients in every step, and acts as one worker toward the "
+        'others. `"node"` makes each node an island; if the nodes differ in size, it is the greatest common divisor of '
+        "their sizes.",
+        affects_memory=True,
+    )
+    average_moments_every: Number = key(
+        8,
+        "A worker averages its momentum with each peer once in this many steps, but no more often than its parameters. "
+        "Applies to `muon` (except with int1), and to `accumadamw` with `mean_of` above 1, but never to the token "
+        "embedding. 0 disables it.",
+        needs_gossip=True,
+        affects_memory=True,
+    )
+
+    # DiLoCo
+    outer_every: Count = key(30, "Local steps between outer steps. With `streaming`, `fragments` takes its place.")
+    outer_lr: Positive | None = key(
+        _default_of("outer_lr"),
+        "Learning rate of the outer step, which applies the workers' mean parameter change. Default: 0.7, or with "
+        "`streaming` a [value that suits the workers and fragments](method.md#outer-rate-and-momentum).",
+    )
+    outer_momentum: Fraction | None = key(
+        _default_of("outer_momentum"),
+        "Nesterov momentum of the outer step. Default: 0.5, or with `streaming` a value that suits the fragments.",
+    )
+
+    optim: OptimConfig = OptimConfig()
+    lr_schedule: LRSchedule = LRSchedule()
+
+    @property
+    def backend_facts(self) -> BackendFacts:
+        return _facts_of(self.backend, self.streaming) or BACKENDS[self.backend]
+
+    @property
+    def gossip_every(self) -> int | Literal["auto"]:
+        """Return `fragments`, whose former name this is."""
+        return self.fragments
+
+    @property
+    def tokens_per_step(self) -> int:
+        return self.global_batch_size * self.context_length
+
+    @property
+    def backend_comm_dtype(self) -> str:
+        """Return comm_dtype as the backend takes it. If it cannot choose by itself, "auto" is its narrowest type."""
+        comm_dtypes = self.backend_facts.comm_dtypes
+        if self.comm_dtype == "auto" and "auto" not in comm_dtypes:
+            return comm_dtypes[-1]
+        return self.comm_dtype
+
+    @property
+    def averages_moments(self) -> bool:
+        """Return whether workers average their optimizers' momentum as well as their parameters."""
+        optimizer_needs_it = self.optim.mean_of >= self.optim.facts.shares_from
+        return self.backend_facts.gossips and optimizer_needs_it and self.average_moments_every > 0
+
+    @property
+    def last_stable_step(self) -> int | None:
+        """Return the steps before the decay of a "wsd" schedule, after which a longer run can branch off."""
+        schedule = self.lr_schedule
+        if schedule.name != "wsd":
+            return None
+        decay_steps = schedule.decay_steps or min(math.ceil(self.n_steps / 5), self.n_steps - schedule.warmup_steps)
+        return self.n_steps - decay_steps
+
+    def workers_per_island(self, local_world_size: int) -> int:
+        return local_world_size if self.island_size == "node" else self.island_size
+
+    def rows_per_pass(self, n_rows: int, most: int | None = None) -> int:
+        """Return the micro-batch size for a local batch of n_rows sequences: at most `most`, or micro_batch_size."""
+        return batch_sizes.choose_micro_batch_size(n_rows, limit=most or self.micro_batch_size)
+
+    def n_micro_batches(self, world_size: int) -> int:
+        """Return the gradient accumulation steps with equal local batches, unless GPU memory decides them."""
+        batch_size = batch_sizes.local_batch_size(self.global_batch_size, world_size)
+        return batch_sizes.count_accumulation_steps(batch_size, self.rows_per_pass(batch_size))
+
+    def find_length_conflicts(self) -> Iterator[str]:
+        """Yield a message for each key that does not fit into n_steps, with an override that does."""
+        n_steps = self.n_steps
+        warmup_steps = self.lr_schedule.warmup_steps
+        decay_steps = self.lr_schedule.decay_steps or 0
+
+        if warmup_steps >= n_steps:
+            yield (
+                f"train.lr_schedule.warmup_steps = {warmup_steps} must be below train.n_steps = {n_steps}: "
+                f"lower it, as in train.lr_schedule.warmup_steps={n_steps // 10}"
+            )
+        elif warmup_steps + decay_steps > n_steps:
+            yield (
+                f"train.lr_schedule.decay_steps = {decay_steps} and the warmup of {warmup_steps} steps exceed "
+                f"train.n_steps = {n_steps}: use at most train.lr_schedule.decay_steps={n_steps - warmup_steps}"
+            )
+
+        for name in self.backend_facts.keys:
+            value = getattr(self, name)
+            is_interval = (name == "fragments" or name.endswith("_every")) and isinstance(value, int)
+            if is_interval and value > n_steps:
+                yield (
+                    f"train.{name} = {value} exceeds train.n_steps = {n_steps}, so some parameters would "
+                    f"never be exchanged: use at most train.{name}={n_steps}"
+                )
+
+    def _find_conflicts(self) -> Iterator[str]:
+        # With max_tokens, the number of steps also depends on init_from and on the checkpoint, so the run checks it.
+        if self.max_tokens is None:
+            yield from self.find_length_conflicts()
+
+        yield from self._find_backend_key_conflicts()
+
+        comm_dtypes = self.backend_facts.comm_dtypes
+        if self.backend_facts.streams and self.comm_dtype not in comm_dtypes:
+            yield (
+                f'train.comm_dtype = "{self.comm_dtype}" does not apply with train.streaming, which always sends two '
+                "bits per value: remove it, or pass train.comm_dtype=auto"
+            )
+        elif self.backend_comm_dtype not in comm_dtypes:
+            yield (
+                f'train.comm_dtype = "{self.comm_dtype}" is not supported by backend "{self.backend}": '
+                f"use {' or '.join(comm_dtypes)}, as in train.comm_dtype={comm_dtypes[-1]}"
+            )
+        elif self.backend_facts.gossips and self.topology == "complete" and self.comm_dtype != "float32":
+            yield (
+                f'train.comm_dtype = "{self.comm_dtype}" is not supported with train.topology = "complete": '
+                "pass train.comm_dtype=float32, or use the exp or ring topology"
+            )
+
+    def _find_backend_key_conflicts(self) -> Iterator[str]:
+        methods = {f'"{backend}"': facts for backend, facts in BACKENDS.items()}
+        methods['"diloco" with train.streaming'] = _STREAMING
+        this_method = next(method for method, facts in methods.items() if facts is self.backend_facts)
+
+        for name, field in type(self).model_fields.items():
+            owners = [method for method, facts in methods.items() if name in facts.keys]
+            if not owners or not {name, field.alias}.isdisjoint(self.backend_facts.keys):
+                continue
+
+            value = getattr(self, name)
+            if name == "streaming" and value:
+                yield f'train.streaming needs backend "diloco", not "{self.backend}": pass train.backend=diloco'
+            elif value != field.get_default(call_default_factory=True, validated_data=vars(self)):
+                yield (
+                    f"train.{name} = {value!r} applies to backend {' or '.join(owners)}, not {this_method}: "
+                    f"remove it, or pass train.{name}=None"
+                )
+
+
+class ModelConfig(Section):
+    _DEFAULT_FACTS = KeyFacts(identifies_run=True, affects_memory=True)
+
+    n_layers: Count = key(12, "Number of transformer blocks.")
+    n_heads: Count = key(12, "Attention heads per block. Must divide `n_embd`.")
+    n_embd: Count = key(768, "Embedding dimension.")
+    dropout: Fraction = key(0.0, "Dropout probability during training.", identifies_run=False)
+    vocab_size: VocabSize = key(
+        50304,
+        "Vocabulary size, at least that of the dataset's tokenizer (50257 for GPT-2's). For the `sotu-4096` dataset, "
+        "the default is 4096.",
+    )
+    bias: bool = key(False, "Use biases in linear layers and layer norms.")
+    n_positions: Count | None = key(
+        None,
+        "Number of position embeddings, which is the longest context of the saved model. Those beyond "
+        "`train.context_length` are not trained. Unset: as many as `init_from` or `checkpoint` has, or else "
+        "`train.context_length`.",
+        identifies_run=False,  # Checkpoints are checked against it, but the config.toml of an older run lacks it.
+    )
+
+    def model_dump(self, **options: Any) -> dict[str, Any]:
+        """Return the keys as model files store them. An unset n_positions is omitted: older versions refuse the key."""
+        values = super().model_dump(**options)
+        if self.n_positions is None:
+            values.pop("n_positions", None)
+        return values
+
+    def n_parameters(self, context_length: int) -> int:
+        """Return the number of parameters of `model.GPT`, including position embeddings, without building it."""
+
+        def linear(n_in: int, n_out: int) -> int:
+            return n_in * n_out + (n_out if self.bias else 0)
+
+        C = self.n_embd
+        layer_norm = 2 * C if self.bias else C
+        attention = linear(C, 3 * C) + linear(C, C)
+        mlp = linear(C, 4 * C) + linear(4 * C, C)
+        embeddings = (self.vocab_size + context_length) * C
+        return embeddings + self.n_layers * (2 * layer_norm + attention + mlp) + layer_norm
+
+    def _find_conflicts(self) -> Iterator[str]:
+        if self.n_embd % self.n_heads:
+            n_heads = math.gcd(self.n_embd, self.n_heads)
+            yield (
+                f"model.n_embd = {self.n_embd} is not divisible by model.n_heads = {self.n_heads}: "
+                f"change one of them, as in model.n_heads={n_heads}"
+            )
+
+
+class Config(Section):
+    log_dir: PathText = key(
+        "./log",
+        "Parent of the run directories, on a shared file system or node-local storage.",
+        scope="node",
+        is_text=True,
+    )
+    dataset: Name = key(
+        "openwebtext", "Name of a directory in `data/`: `openwebtext`, `sotu`, or your own dataset.", is_text=True
+    )
+    data_dir: PathText = Field(
+        default_factory=lambda config: f"./data/{config['dataset']}",
+        description="Directory that contains `train.bin` and `val.bin`, or [token shards](data.md#token-shards). "
+        "Default: `./data/<dataset>`.",
+        json_schema_extra={"scope": "node", "is_text": True},
+    )
+    in_memory: bool = key(True, "Preload the dataset into the page cache, once per node.", scope="inherited")
+    checkpoint: PathText = key(
+        "",
+        "Checkpoint or run directory to resume from. Empty: this run's own checkpoint, if there is one.",
+        scope="first node",
+        is_text=True,
+    )
+    init_from: PathText = key(
+        "",
+        "Model to fine-tune: a run directory, a `best_model.pth`, nanoGPT's `ckpt.pt`, a Hugging Face model "
+        "directory, or a model name on the Hugging Face Hub. This run's own checkpoint takes precedence.",
+        is_text=True,
+    )
+    log: LogConfig = LogConfig()
+    train: TrainConfig = TrainConfig()
+    model: ModelConfig = ModelConfig()
+
+    @property
+    def averaged_momentum_fraction(self) -> float:
+        """Return the fraction of the parameters whose momentum gossip would average, ignoring biases and gains."""
+        hidden = 12 * self.model.n_layers * self.model.n_embd**2
+        positions = self.train.context_length * self.model.n_embd
+        tokens = self.model.vocab_size * self.model.n_embd
+        averaged = hidden if self.train.optim.facts.hidden else hidden + positions
+        return averaged / (hidden + positions + tokens)
+
+    def evaluates_after(self, done: int) -> bool:
+        """Return whether an evaluation is due after `done` steps."""
+        return done % self.log.eval_interval == 0 or done == self.train.n_steps
+
+    def saves_after(self, done: int) -> bool:
+        """Return whether a regular checkpoint is due after `done` steps."""
+        interval = self.log.checkpoint_interval or self.log.eval_interval
+        return done % interval == 0 or done == self.train.n_steps or self.keeps_for_good(done)
+
+    def keeps_for_good(self, done: int) -> bool:
+        """Return whether the checkpoint after `done` steps must never be removed."""
+        is_at_interval = self.log.keep_interval is not None and done % self.log.keep_interval == 0
+        return is_at_interval or done == self.train.last_stable_step
+
+    def with_train_keys(self, **values: object) -> Self:
+        """Return a copy with other values in [train]. They are not validated."""
+        return self.model_copy(update={"train": self.train.model_copy(update=values)})
+
+    def with_length_in_steps(self, steps_done: int = 0, tokens_done: int = 0) -> Self:
+        """Return a copy whose n_steps follows from train.max_tokens, if that is set, for a run that is this far."""
+        if self.train.max_tokens is None:
+            return self
+        steps_left = max(0, self.train.max_tokens - tokens_done) // self.train.tokens_per_step
+        return self.with_train_keys(n_steps=max(1, steps_done + steps_left))
+
+    def by_key(self) -> dict[str, Any]:
+        """Return all values by their dotted keys, such as "train.n_steps", as a run's files store them."""
+        return dict(flatten(self.model_dump()))
+
+    def by_current_key(self) -> dict[str, Any]:
+        """Return the same with the current names of renamed keys, which messages and key_facts() use."""
+        return dict(flatten(self.model_dump(by_alias=False)))
+
+    def to_toml(self) -> str:
+        """Return the fully resolved configuration, which `load_config` reads back unchanged."""
+        return tomli_w.dumps(self.model_dump(exclude_none=True))
+
+    def _find_conflicts(self) -> Iterator[str]:
+        if self.init_from and self.checkpoint:
+            yield (
+                f'init_from = "{self.init_from}" cannot be combined with checkpoint = "{self.checkpoint}": '
+                "remove one of them, as in init_from=None"
+            )
+
+        n_positions = self.model.n_positions
+        if n_positions is not None and n_positions < self.train.context_length:
+            yield (
+                f"model.n_positions = {n_positions} is below train.context_length = {self.train.context_length}: "
+                f"raise it, or pass train.context_length={n_positions}"
+            )
+
+
+_RENAMED_KEYS = {"train.gossip_every": "train.fragments"}
+
+# For each table that has a `name`, the keys that apply to only one value of it.
+_KEYS_BY_NAME = {
+    "train.optim": {"accumadamw": ("accum_steps", "mean_of", "nesterov"), "muon": ("momentum",)},
+    "train.lr_schedule": {"wsd": ("decay_steps",)},
+}
+
+
+def load_config(path: str | Path, overrides: list[str] | None = None) -> Config:
+    """Return the configuration in a TOML file, changed by overrides such as "train.n_steps=100"."""
+    return parse_config(config_file.read_toml(path), overrides, path)
+
+
+def parse_config(
+    table: config_file.Table, overrides: list[str] | None = None, path: str | Path | None = None
+) -> Config:
+    """Return the configuration in a table, to which the overrides are written. An error names `path` as its source."""
+    text_keys = [name for name, facts in Config.key_facts().items() if facts.is_text]
+    typed_changes = config_file.parse_overrides(overrides or [], text_keys)
+
+    # Errors name a renamed key as the user last wrote it.
+    changes = [(_RENAMED_KEYS.get(name, name), value) for name, value in typed_changes]
+    written_as = config_file.rename_keys_(table, _RENAMED_KEYS, path)
+    written_as |= {_RENAMED_KEYS.get(name, name): name for name, _ in typed_changes}
+
+    _drop_derived_values_(table)
+    _drop_keys_of_replaced_backend_(table, dict(changes))
+    _drop_keys_of_replaced_names_(table, dict(changes))
+    for name, value in changes:
+        config_file.set_value_(table, name, value)
+        if name == "train.n_steps" and value is not None:  # Otherwise an earlier length in tokens would replace it.
+            config_file.set_value_(table, "train.max_tokens", None)
+
+    vocab_size = _VOCAB_SIZES.get(_choice(table, "dataset"))
+    if vocab_size and isinstance(table.setdefault("model", {}), dict):
+        table["model"].setdefault("vocab_size", vocab_size)
+
+    cfg = config_file.validate(Config, table, path, aliases=FOREIGN_NAMES, written_as=written_as)
+    return cfg.with_length_in_steps()
+
+
+def _choice(table: config_file.Table, name: str) -> str:
+    """Return a string value of a table that is not validated yet, or the key's default if there is none."""
+    value = config_file.get_value(table, name)
+    return value if isinstance(value, str) else Config().by_key()[name]
+
+
+def _drop_derived_values_(table: config_file.Table) -> None:
+    """Remove the defaults that a run's config.toml spells out, so that they follow overrides of other keys.
+
+    The default of log.wandb_project is removed too, so that WANDB_PROJECT can take precedence.
+    """
+    dataset = _choice(table, "dataset")
+    optimizer = OPTIMIZERS.get(_choice(table, "train.optim.name"), OptimConfig().facts)
+    derived = {
+        "data_dir": f"./data/{dataset}",
+        "log.wandb_project": LogConfig().wandb_project,
+        "model.vocab_size": _VOCAB_SIZES.get(dataset),
+        "train.optim.betas": list(optimizer.betas),
+    }
+
+    for name, default in derived.items():
+        if default is not None and config_file.get_value(table, name) == default:
+            config_file.set_value_(table, name, None)
+
+
+def _drop_keys_of_replaced_names_(table: config_file.Table, changes: dict[str, object]) -> None:
+    """If overrides replace the file's optimizer or schedule, remove the file's keys that apply only to the old one."""
+    for table_name, keys_by_name in _KEYS_BY_NAME.items():
+        name_key = f"{table_name}.name"
+        if name_key not in changes:
+            continue
+
+        old_name = _choice(table, name_key)
+        new_name = changes[name_key] or _choice({}, name_key)  # None restores the default.
+        if new_name != old_name:
+            for name in keys_by_name.get(old_name, ()):
+                config_file.set_value_(table, f"{table_name}.{name}", None)
+
+
+def _drop_keys_of_replaced_backend_(table: config_file.Table, changes: dict[str, object]) -> None:
+    """If overrides replace the file's backend or its streaming, remove the file's keys that no longer apply."""
+
+    def find_facts() -> BackendFacts | None:
+        return _facts_of(_choice(table, "train.backend"), config_file.get_value(table, "train.streaming"))
+
+    old = find_facts()
+    for name in changes.keys() & {"train.backend", "train.streaming"}:
+        config_file.set_value_(table, name, changes[name])
+    new = find_facts()
+
+    if not (old and new):  # A name is unknown, which validation reports.
+        return
+
+    for name in set(old.keys) - set(new.keys):
+        config_file.set_value_(table, f"train.{name}", None)
+    for name, facts in Config.key_facts().items():
+        if facts.needs_gossip and old.gossips and not new.gossips:
+            config_file.set_value_(table, name, None)
+
+    # A run's config.toml spells out the old method's defaults, which must not override the new one's.
+    for name, defaults in _DEFAULTS_BY_STREAMING.items():
+        if old.streams != new.streams and config_file.get_value(table, f"train.{name}") == defaults[old.streams]:
+            config_file.set_value_(table, f"train.{name}", None)

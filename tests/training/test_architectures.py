@@ -1,0 +1,110 @@
+"""train.py with Llama: every method, fine-tuning, and copies of the front files from before there were two models."""
+
+import shutil
+
+import pytest
+import torch
+from transformers import AutoModelForCausalLM
+
+from decent.run.checkpoint.pretrained import read_model
+from scripts import export_hf
+from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
+from tests.support.launcher import CONFIG, ROOT, assert_refused, timeless
+from tests.support.models import save_llama
+from tests.support.samples import FILES, write_corpus
+from tests.training.test_compatibility import run_copies
+from tests.training.test_handover import Friends
+
+LLAMA = ("model.architecture=llama", "model.n_kv_heads=1")
+
+
+@pytest.mark.parametrize(
+    ("options", "n"),
+    [
+        ("train.backend=pytorchddp train.optim.name=adamw model.dropout=0.1", 2),
+        ("train.comm_dtype=int8 train.optim.name=muon train.island_size=2", 4),
+        ("train.comm_dtype=int1 train.fragments=3", 2),
+        ("train.backend=diloco train.outer_every=4 train.comm_dtype=int8", 2),
+        ("train.backend=diloco train.streaming=true train.fragments=3 train.optim.name=muon", 2),
+    ],
+)
+def test_llama_learns_and_resumes_bitwise(launcher, tmp_path, options, n):
+    options = (*LLAMA, *SAVING, *options.split())
+    whole = launcher.run(*options, n=n, code=0)
+    assert whole.metrics[-1]["val_loss"] < whole.metrics[0]["val_loss"] - 0.1
+    assert "h.0.mlp.gate_proj.weight" in read_model(whole.dir).read_weights()
+
+    resumed = run_in(rewind(whole, tmp_path, to_step=5), launcher, *options, n=n, code=0)
+    assert "Resumed from" in resumed.errors[0]
+    assert_equal(saved_states(resumed), saved_states(whole))
+
+
+@pytest.mark.linux
+def test_newcomer_receives_the_llama_of_a_joined_run(launcher, tmp_path):
+    friends = Friends(launcher, tmp_path, *LLAMA, "model.n_embd=16")
+    friends.train("a", until=4)
+    first, newcomer = friends.train("ab", until=6)
+    torch.testing.assert_close(dict(newcomer.state["model"]), dict(first.state["model"]), rtol=2**-8, atol=0)
+
+
+def test_checkpoint_of_one_architecture_is_refused_for_the_other(launcher):
+    gpt2 = launcher.compare_with()
+    assert_refused(launcher.run(f"checkpoint={gpt2.dir}", "train.n_steps=14", *LLAMA), "model.architecture", "gpt2")
+    assert_refused(launcher.run(f"init_from={gpt2.dir}", *LLAMA), "model.architecture", "gpt2")
+
+
+def test_fine_tuned_llama_has_the_originals_sizes_and_positions(launcher, tmp_path):
+    original = save_llama(tmp_path / "original", rope_parameters={"rope_theta": 50.0}, vocab_size=4096)
+    config = tmp_path / "without_sizes.toml"
+    config.write_text(CONFIG.partition("[model]")[0])
+    run = launcher.run(f"init_from={tmp_path}/original", "train.comm_dtype=int8", config=config, n=2, code=0)
+    assert any("first 16 of the model's 40 positions, and the saved model keeps all" in line for line in run.log)
+
+    assert export_hf.main([str(run.dir), str(tmp_path / "tuned")]) == 0
+    tuned = AutoModelForCausalLM.from_pretrained(tmp_path / "tuned")
+    for key in ("rope_parameters", "rms_norm_eps", "num_key_value_heads", "max_position_embeddings"):
+        assert getattr(tuned.config, key) == getattr(original.config, key)
+    assert 0 < (tuned.model.norm.weight - original.model.norm.weight).abs().max() < 0.2
+
+
+def test_ranks_compare_the_source_of_llama(launcher):
+    changes_llama = f"""
+import os, decent.models.llama as llama
+if os.environ["RANK"] == "1":
+    llama.__file__ = {str(ROOT / "decent/models/sampling.py")!r}
+"""
+    run = launcher.run(n=2, nodes=2, first=changes_llama, code=2)
+    assert "source" in "".join(run.errors)
+
+
+def test_run_that_86c0a8d_saved_opens_and_resumes(launcher, tmp_path):
+    shutil.copytree(FILES / "86c0a8d/run", tmp_path / "log/run")
+    write_corpus(tmp_path / "data")
+    assert read_model(tmp_path / "log/run").sizes["n_kv_heads"] == 1
+
+    options = (f"data_dir={tmp_path}/data", "train.n_steps=8")
+    run = run_in(tmp_path / "log", launcher, *options, n=2, config=FILES / "86c0a8d/run/config.toml", code=0)
+    assert "Resumed from" in run.errors[0]
+    assert run.metrics[-1]["val_loss"] == pytest.approx(3.400466, rel=1e-4)  # That commit resumed to this loss.
+
+
+# --- Earlier copies of train.py, model.py and config.py ---
+
+
+@pytest.mark.parametrize("commit", ["c57b9ca", "c15d797"])
+def test_earlier_front_files_repeat_a_new_gpt2_run_from_its_configuration(launcher, tmp_path, commit):
+    for name in ("train.py", "model.py", "config.py"):
+        shutil.copy(FILES / commit / name, tmp_path)
+    new = launcher.compare_with()
+
+    repeated = run_copies(launcher, tmp_path, "log.run_name=again", config=new.dir / "config.toml")
+    assert timeless(repeated) == timeless(new)
+    run_copies(launcher, tmp_path, f"init_from={new.dir}", code=0)
+
+
+@pytest.mark.parametrize("old_files", ["train.py", "train.py model.py"])
+@pytest.mark.parametrize("commit", ["c57b9ca", "c15d797"])
+def test_earlier_train_py_that_would_ignore_the_architecture_is_refused(launcher, tmp_path, commit, old_files):
+    for name in old_files.split():
+        shutil.copy(FILES / commit / name, tmp_path)
+    assert_refused(run_copies(launcher, tmp_path, *LLAMA, n=2), 'model.architecture = "llama"', "build_model()")
