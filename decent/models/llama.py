@@ -1,7 +1,8 @@
 """The Llama language model (Touvron et al. 2023), as LlamaForCausalLM in transformers computes it.
 
 Read it beside model.py, which has GPT-2 in the same order and with the same symbols. In addition, D is the size of a
-head, and K the number of heads of keys and values.
+head, and K the number of heads of keys and values. facts.py refuses the variants that this file lacks, such as an
+untied output layer or scaled rotary positions.
 """
 
 import math
@@ -72,8 +73,8 @@ class Attention(nn.Module):
         if past is not None:
             k, v = extend_cache_(past, k, v)
 
-        # H/K query heads share each head of keys and values. The argument enable_gqa would save these copies, but
-        # where flash attention is unavailable, as on GPUs in float32, it would store all T x T attention weights.
+        # H/K query heads share each head of keys and values. Passing enable_gqa would save these copies. But
+        # GPUs have no flash attention in float32, and that option would then store all T x T attention weights.
         if self.group_size > 1:
             k = k.repeat_interleave(self.group_size, dim=1)  # (B, H, T, D)
             v = v.repeat_interleave(self.group_size, dim=1)
@@ -88,7 +89,7 @@ class MLP(nn.Module):
 
     def __init__(self, cfg: "ModelConfig") -> None:
         super().__init__()
-        width = LlamaArchitecture(cfg).mlp_width  # By default it is 8/3 C, which gives as many parameters as GPT-2 has.
+        width = LlamaArchitecture(cfg).mlp_width  # The default of 8/3 C gives as many weights as GPT-2's MLP has.
         self.gate_proj = nn.Linear(cfg.n_embd, width, bias=False)
         self.up_proj = nn.Linear(cfg.n_embd, width, bias=False)
         self.down_proj = nn.Linear(width, cfg.n_embd, bias=False)
@@ -113,7 +114,7 @@ class Block(nn.Module):
 
 
 class Llama(LanguageModel):
-    """Llama. The output layer is tied to the token embedding `wte`, because one of its own would add to the traffic."""
+    """Llama. The output layer is tied to the token embedding `wte`, so that workers exchange fewer parameters."""
 
     has_fused_qkv = False
 
