@@ -77,7 +77,7 @@ class Evaluator:
 
     @property
     def result(self) -> ending.Result:
-        """What the run has produced so far, for its closing lines."""
+        """The run's result so far, for its closing lines."""
         log = self._log
         has_worked = log.step > self._first_step or self._was_interrupted
         was_restarted = self._world.rank in (self._world.established_ranks or ())  # This command has trained before.

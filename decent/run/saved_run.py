@@ -70,7 +70,7 @@ def keep_finished_model(run_dir: Path, *, first_step: int, trains: bool) -> None
         first_step: at which this process starts. It is later than the directory's if other machines have gone on.
         trains: whether this process has any steps to do.
     """
-    saved = read_saved_run(run_dir)
+    saved = read_saved_run(run_dir) if first_step > 0 else None
     if saved is None or not saved.is_finished:
         return
     goes_on = first_step > saved.step or (first_step == saved.step and trains)

@@ -71,7 +71,7 @@ def test_ranks_compare_the_source_of_llama(launcher):
     changes_llama = f"""
 import os, decent.models.llama as llama
 if os.environ["RANK"] == "1":
-    llama.__file__ = {str(ROOT / "decent/models/sampling.py")!r}
+    llama.__loader__.path = {str(ROOT / "decent/models/sampling.py")!r}
 """
     run = launcher.run(n=2, nodes=2, first=changes_llama, code=2)
     assert "source" in "".join(run.errors)

@@ -96,4 +96,4 @@ def test_patience_counts_only_evaluations_that_were_made(launcher, overfitting, 
 
 def test_early_stopping_before_the_decay_of_wsd_gets_a_warning(launcher, overfitting):
     run = launcher.run(overfitting, *LONG, "train.patience=1", "train.lr_schedule.name=wsd", code=0)
-    assert any("WARNING" in line and "cool-down" in line for line in run.log)
+    assert any("WARNING" in line and "had not begun to decay" in line for line in run.log)

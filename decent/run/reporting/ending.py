@@ -19,7 +19,7 @@ CLEAR_RISE = 0.05  # in nats. The losses of neighboring evaluations differ by le
 
 @dataclass(frozen=True)
 class Result:
-    """What a run has produced so far, as one disk sees it."""
+    """The result of a run so far, as one disk sees it."""
 
     cfg: Config
     run_dir: Path
