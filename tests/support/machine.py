@@ -2,9 +2,13 @@
 
 import importlib.metadata
 import shutil
+import sys
 from pathlib import Path
 
 import pytest
+
+# tests/requirements.txt installs decent-dp under this condition. A test that lacks it then fails, and is not skipped.
+SUPPORTS_DECENT_DP = sys.version_info < (3, 14)
 
 
 def skip_without(*programs: str) -> None:
