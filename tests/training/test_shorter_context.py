@@ -60,7 +60,7 @@ def assert_keeps_positions(run, base):
 )
 def test_positions_survive_training_and_a_resume_although_a_rank_lacks_the_model(launcher, tmp_path, base, options, n):
     options = (f"init_from={base}", *options.split())
-    lacks_model = at_call(1, "run.job.load_first_weights_", "raise OSError", when=is_rank(1))
+    lacks_model = at_call(1, "run.initial_weights.load_first_weights_", "raise OSError", when=is_rank(1))
     run = run_in(tmp_path, launcher, *options, "train.n_steps=6", n=n, first=lacks_model, code=0)
     assert any(f"first {CONTEXT_LENGTH} of the model's {N_POSITIONS} positions" in line for line in run.log)
     assert_keeps_positions(run, base)
