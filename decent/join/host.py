@@ -63,7 +63,7 @@ class Host:
         self._follow_orders()
         exclusion = machine.quarantine.exclusion(visitor.machine_id)
         if exclusion:
-            visitor = visitor.model_copy(update={"stage": "blocked", "obstacle": ""})
+            visitor = visitor.model_copy(update={"stage": "outside", "obstacle": ""})
         self._log_obstacle(visitor)
 
         if machine.lobby.is_empty and visitor.saved_step:

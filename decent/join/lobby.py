@@ -52,7 +52,7 @@ class Visitor(BaseModel):
     pid: int = Field(default_factory=os.getpid)
     host: str = Field(default_factory=lambda: printable(socket.gethostname()))
     n_workers: int = 1
-    stage: Literal["checking", "ready", "blocked", "refused"] = "checking"  # Nobody waits for the last two.
+    stage: Literal["checking", "ready", "blocked", "outside", "refused"] = "checking"  # Only the first two are awaited.
     saved_step: int = 0  # of its newest checkpoint of the run
     obstacle: Remark = ""  # the reason why it is blocked or refused
 

@@ -85,6 +85,8 @@ def _describe_visitor(machine: Machine, visitor: Visitor, *, state: str) -> Mach
     exclusion = machine.quarantine.exclusion(visitor.machine_id)
     if exclusion and state != "refused":
         return _describe(visitor, state="outside", reason=exclusion.cause, wait_s=exclusion.remaining_s)
+    if state == "outside":  # Its wait has ended since its last visit.
+        state = "checking"
     return _describe(visitor, state=state, reason=visitor.obstacle or _recall_fault(machine, visitor))
 
 

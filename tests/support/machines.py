@@ -84,7 +84,9 @@ class Machine:
     def wait_for(self, condition, timeout_s=400):
         """Wait until the condition is true. Fail if the command ends first, or after the timeout."""
         deadline_s = time.monotonic() + timeout_s
-        while not condition() and self.process.poll() is None and time.monotonic() < deadline_s:
+        while self.process.poll() is None and time.monotonic() < deadline_s:
+            if condition():
+                return  # It may be true only for a moment.
             time.sleep(0.2)
         assert condition(), self.output[-2000:]
 

@@ -94,8 +94,10 @@ def test_one_of_two_friends_who_lose_each_other_waits_outside(launcher, tmp_path
 
         # Without the route, it stays in the lobby.
         status(first, "--let-in", outside)
-        first.wait_for(lambda: states(first)[outside][0] == "blocked")
-        assert "cannot enter yet" in first.output
+        first.wait_for(lambda: "cannot enter yet" in first.output)
+        state, reason = states(first)[outside]
+        assert state == "blocked"
+        assert "cannot reach" in reason
         assert first.starts == [3, 2]
 
 

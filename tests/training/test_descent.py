@@ -11,7 +11,7 @@ from decent.join.status import Status
 from decent.ranks.launch import Note, Notes
 from decent.run.directory import read_descent
 from decent.run.saved_run import read_saved_run
-from scripts import join
+from scripts.common import join_newcomer
 from scripts.common.join_settings import settings_of_first, shared_part
 from tests.support.checkpoints import rewind, run_in, steps_saved
 from tests.support.faults import at_call, send_signal
@@ -55,7 +55,7 @@ def ask_to_join(friends, machine, first_machine, *overrides, is_empty=False, off
         state="starting", commit="", store_port=1, settings=shared_part(settings), run=run, is_empty=is_empty
     )
     args = SimpleNamespace(address="127.0.0.1", port=1, config=None, overrides=[], workers=None, offer=offer)
-    join._settings_that_fit(args, status, {"log_dir": str(friends.directory / machine)})
+    join_newcomer._settings_that_fit(args, status, {"log_dir": str(friends.directory / machine)})
 
 
 def test_paused_run_is_adopted_only_by_an_empty_first_machine_with_its_model(friends):

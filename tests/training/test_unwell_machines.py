@@ -138,7 +138,8 @@ def test_nans_on_all_machines_fail_the_run_before_a_save(launcher, tmp_path):
     friends.train("ab", until=20, first=on_ranks([0, 1], spoil_gradients, steps=range(5, 99)), code=1)
 
     for machine, screen in zip("ab", friends.run.errors, strict=True):
-        assert "lower train.lr_schedule.lr" in screen.splitlines()[-1]
+        assert "NaN or infinite on all machines" in screen.splitlines()[-1]
+        assert "a lower learning rate" in screen.splitlines()[-1]
         assert not attempt_of(friends, machine).unwell_cause
         assert [path.name for path in (tmp_path / machine).glob("ours/checkpoint/step-*")] == ["step-000000004"]
 

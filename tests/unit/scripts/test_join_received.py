@@ -9,6 +9,7 @@ from hypothesis import strategies as st
 from decent.join import admission
 from decent.join.status import Status
 from scripts import join
+from scripts.common import join_newcomer
 from scripts.common.join_settings import PRIVATE_KEYS, changed, settings_of_newcomer, to_config
 from tests.unit.scripts.test_join import RUN, STATUS
 
@@ -31,9 +32,9 @@ def test_settings_cannot_set_the_keys_of_this_machine():
     ids=str,
 )
 def test_facts_that_become_a_path_a_command_or_a_connection_are_checked(facts):
-    assert join.read_run(STATUS) == RUN
+    assert join_newcomer.read_run(STATUS) == RUN
     with pytest.raises(ValueError, match="version"):
-        join.read_run(STATUS.model_copy(update={"run": STATUS.run | facts}))
+        join_newcomer.read_run(STATUS.model_copy(update={"run": STATUS.run | facts}))
 
 
 @pytest.mark.parametrize("commit", ["main; ls", "--orphan=abcdef", "abcdef\n", "$(ls)"])
@@ -54,5 +55,5 @@ def test_workers_get_the_name_of_the_directory_that_was_checked(tmp_path):
     status = STATUS.model_copy(update={"settings": {"log": {"run_name": "private"}}})
     args = join.parse_arguments(["127.0.0.1"])
 
-    settings = join._settings_that_fit(args, status, {"log_dir": str(tmp_path)})
+    settings = join_newcomer._settings_that_fit(args, status, {"log_dir": str(tmp_path)})
     assert to_config(settings).log.run_name == RUN.name

@@ -139,6 +139,13 @@ def test_order_holds_until_it_is_withdrawn_even_after_a_pause(first, tmp_path):
         assert (answer.exclusion, answer.n_exclusions) == (None, 1)
 
 
+def test_machine_that_was_just_let_in_is_not_shown_as_blocked(first):
+    first.machine.quarantine.put_out(CAT)
+    visit(ADDRESS, first.port, CAT)
+    assert status.main([*first.arguments, "--let-in", "cat"]) == 0
+    assert states(first)["cat"] == ("checking", "")
+
+
 def test_stored_orders_are_read(tmp_path):
     (tmp_path / "log/ours").mkdir(parents=True)
     shutil.copy(ROOT / "tests/files/orders/orders.jsonl", tmp_path / "log/ours")

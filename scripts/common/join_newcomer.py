@@ -1,0 +1,321 @@
+"""The side of `decent join` that runs on every machine but the first: it asks, checks itself, and enters.
+
+    wait_for_run()         until the run is described, this machine is not kept outside, and it reaches all others
+    _settings_that_fit()   the run's settings, with this machine's own keys
+    check_by_rehearsal()   train.py starts here, with the run's software and dataset
+    _train_as_member()     once the first machine lets it in, until the run finishes or goes on without it
+
+The machine returns to the top after every outage. A check that fails raises a ValueError, which the first machine is
+told too. decent/join/host.py gives the first machine's answers.
+"""
+
+import argparse
+import time
+from collections.abc import Generator
+from contextlib import contextmanager, nullcontext, suppress
+from dataclasses import replace
+from pathlib import Path
+
+from loguru import logger
+
+from config import Config
+from data.folders import IS_INSTALLED
+from decent.errors import PeerError
+from decent.files.terminal import printable
+from decent.join import admission, adoption, agent
+from decent.join.address import DEFAULT_PORT
+from decent.join.history import History, find_last_run
+from decent.join.lobby import Visitor, identify_machine
+from decent.join.machine import Machine
+from decent.join.rendezvous import LeftOut
+from decent.join.status import Status, Visit, require_route, visit
+from decent.ranks.launch import Note
+from decent.ranks.network import is_own_address
+from decent.run.checkpoint.best_model import read_score
+from decent.run.elastic import RunFacts
+from decent.run.saved_run import MODEL_KEYS, read_saved_run
+from decent.settings.config_file import Table
+from scripts.common import join_settings
+from scripts.common.join_workers import RETRY_S, count_workers, new_notes, rehearse, train
+
+
+class RunFinished(Exception):
+    """The run has finished before this machine could join it."""
+
+
+class IsFirstMachine(Exception):
+    """The run's address is this machine's own. It may have become so only now, with the VPN."""
+
+
+class _JointStartFailed(Exception):
+    """This machine's workers have given up before any machine had trained, so the fault may be the first machine's."""
+
+
+def follow(args: argparse.Namespace) -> None:
+    """Join the first machine's run, again after every outage, until it has finished. Raises IsFirstMachine."""
+    require_other_machine(args)
+    local = join_settings.local_settings(args.config, args.overrides)
+    if args.config is not None:
+        logger.info(f"{args.address} is not an address of this machine, so it joins the run there")
+
+    log_dir = Path(join_settings.to_config(join_settings.changed({}, local)).log_dir)
+    visitor = Visitor(machine_id=identify_machine(log_dir))
+    try:
+        _enter_until_finished(args, local, visitor, log_dir=log_dir)
+    except ValueError as error:
+        report_refusal(args, visitor, error)
+        raise
+
+
+def _enter_until_finished(
+    args: argparse.Namespace, local: dict[str, object], visitor: Visitor, *, log_dir: Path
+) -> None:
+    """Check this machine and let it train, as often as needed. Raises a ValueError if it is refused."""
+    failure_times_s: list[float] = []
+    checked_for = None
+    failed_start = None  # the store port of the first machine's command, if a joint start with that has failed
+
+    while True:
+        reply = wait_for_run(args, visitor, log_dir=log_dir)
+        status, address = reply
+        run = read_run(status)
+        history = History(log_dir / run.name)
+        visitor.saved_step = history.newest_step()
+        settings = _settings_that_fit(args, status, local)
+        visitor.n_workers = n_workers = count_workers(args, join_settings.to_config(settings))
+
+        # A rehearsal takes a while, so ask again afterward. It need not be repeated after a mere outage.
+        identity = (status.settings, run.program, run.corpus, status.n_exclusions)
+        if identity != checked_for:
+            visitor.stage = "checking"
+            has_failed = bool(failure_times_s and status.n_exclusions)
+            with _giving_up_if_refused(args, visitor, history) if has_failed else nullcontext():
+                check_by_rehearsal(args, status, settings, n_workers, visitor)
+            checked_for = identity
+            continue
+
+        if not status.may_enter:
+            is_blocked = status.state == "starting" and status.store_port == failed_start
+            if visitor.stage != "ready" and not is_blocked:
+                logger.info(f"Ready: {status.host} lets in all waiting machines together")
+            visitor.stage = "blocked" if is_blocked else "ready"
+            time.sleep(RETRY_S / 2)
+            continue
+
+        logger.info(f"Joining the run {run.name} from {address} with {n_workers} worker{'s' * (n_workers > 1)}")
+        history.follow_rollbacks(status.rollbacks)
+        try:
+            if _train_as_member(
+                args, reply, settings, visitor=visitor, history=history, failure_times_s=failure_times_s
+            ):
+                return
+        except _JointStartFailed:
+            logger.info(f"Waiting, until Ctrl-C: {status.host} tries to start without this machine")
+            failed_start = status.store_port
+        visitor.stage = "checking"
+
+
+def _train_as_member(
+    args: argparse.Namespace,
+    reply: Visit,
+    settings: Table,
+    *,
+    visitor: Visitor,
+    history: History,
+    failure_times_s: list[float],
+) -> bool:
+    """Enter the run. Return True when it has finished, or False if this machine has to enter again."""
+    with new_notes() as notes:
+        machine = Machine(
+            reply.address,
+            args.address,
+            is_first=False,
+            n_workers=visitor.n_workers,
+            notes=notes,
+            visitor=visitor,
+            history=history,
+            failure_times_s=failure_times_s,
+        )
+        try:
+            return train(machine, settings, reply.status.store_port)
+        except LeftOut:
+            logger.info("The run continues without this machine")
+            return False
+        except agent.GaveUp:
+            if reply.status.state == "starting" and not notes.read(Note.HAS_TRAINED):
+                raise _JointStartFailed from None
+            raise
+
+
+def wait_for_run(args: argparse.Namespace, visitor: Visitor | None = None, *, log_dir: Path | None = None) -> Visit:
+    """Ask the first machine until it describes its run, and say what is in the way meanwhile.
+
+    Args:
+        visitor: waits in the first machine's lobby. An obstacle changes its stage.
+        log_dir: may hold an earlier state of the run, which is described while the first machine cannot be reached.
+    """
+    last_topic = ""
+    last_run = find_last_run(log_dir) if log_dir else None
+    while True:
+        require_other_machine(args)
+        is_blocked = False
+        is_reachable = False
+        exclusion = None
+        try:
+            reply = visit_run(args, visitor)
+            is_reachable = True
+            exclusion = reply.status.exclusion
+            if exclusion:
+                obstacle = f"this machine has to stay outside {exclusion.describe()}"
+            elif reply.status.run is None:
+                obstacle = "the run is starting"
+            else:
+                is_blocked = True  # unless all machines can be reached
+                _require_routes(args, reply)
+                if visitor:
+                    visitor.obstacle = ""
+                return reply
+        except RunFinished:
+            obstacle = "the run has finished, and sends its model here if the first machine repeats its command"
+        except PeerError as error:
+            obstacle = str(error)
+
+        if visitor:
+            visitor.stage = "blocked" if is_blocked else "checking"
+            visitor.obstacle = f'it says "{obstacle}"' if is_blocked else ""
+
+        topic = exclusion.cause if exclusion else obstacle  # The remaining time alone is worth no new line.
+        if topic != last_topic:
+            logger.info(f"Waiting, until Ctrl-C: {obstacle}")
+        if last_run and not is_reachable:
+            log_local_copy(last_run)
+            last_run = None
+        last_topic = topic
+        time.sleep(RETRY_S)
+
+
+def require_other_machine(args: argparse.Namespace) -> None:
+    if args.config is not None and is_own_address(args.address):
+        raise IsFirstMachine
+
+
+def visit_run(args: argparse.Namespace, visitor: Visitor | None = None) -> Visit:
+    reply = visit(args.address, args.port, visitor)
+    if reply.status.state == "finished":
+        raise RunFinished
+    return reply
+
+
+def _require_routes(args: argparse.Namespace, reply: Visit) -> None:
+    """Raise an UnreachableError unless this machine reaches all other machines of the run."""
+    for address in set(read_run(reply.status).addresses) - {args.address, reply.address}:
+        require_route(address, args.port)
+
+
+def log_local_copy(run_dir: Path) -> None:
+    """Say how old this machine's model is, which nobody could tell from its name."""
+    score = read_score(run_dir)
+    model = f"its best model is from step {score.step}" if score else "it has no best model"
+    logger.info(
+        f"{run_dir} is at step {History(run_dir).newest_step()}, and {model}. The run may have gone further. If it has "
+        "finished, ask the first machine's owner to repeat the command, which sends the final model here. If that "
+        "machine is gone for good, see docs/internet.md#taking-over"
+    )
+
+
+def read_run(status: Status) -> RunFacts:
+    """Return the facts about a run. Raises a ValueError if this version cannot read them or the run's settings."""
+    try:
+        join_settings.to_config(status.settings)
+        return RunFacts.model_validate(status.run)
+    except ValueError:
+        raise ValueError(admission.explain_other_version(status.commit, status.changes)) from None
+
+
+def _settings_that_fit(args: argparse.Namespace, status: Status, local: dict[str, object]) -> Table:
+    """Return this machine's settings for the run. Raises a ValueError if it cannot join with them."""
+    run = read_run(status)
+    command = " ".join([format_command(args), *join_settings.format_overrides(local)])
+    workers_option = f" --workers {args.workers}" if args.workers else ""
+    join_settings.require_settings_of_run(status.settings, args.config, args.overrides, command + workers_option)
+
+    settings = join_settings.settings_of_newcomer(status.settings, {**local, "log.run_name": run.name})
+    cfg = join_settings.to_config(settings)
+    admission.require_room(cfg, run, n_workers=count_workers(args, cfg), command=command)
+    _require_usable_directory(cfg, status, command=command + workers_option, is_offered=args.offer == run.name)
+    return settings
+
+
+def _require_usable_directory(cfg: Config, status: Status, *, command: str, is_offered: bool) -> None:
+    """Raise a ValueError if this machine's directory of the run's name holds something that must stay out of it."""
+    run = read_run(status)
+    run_dir = Path(cfg.log_dir) / run.name
+    saved = read_saved_run(run_dir)
+    if saved is None:
+        return
+
+    if History(run_dir).recorded_step == saved.step:  # Not all checkpoints of version 0.3 say that they were joined.
+        saved = replace(saved, descent=replace(saved.descent, is_joined=True))
+
+    values = cfg.by_current_key()
+    model = run.sizes | {key: values[key] for key in MODEL_KEYS}
+    hosted = adoption.HostedRun(run.descent, status.is_empty, run.dataset, model)
+
+    obstacle = adoption.find_obstacle(saved, hosted, is_offered=is_offered)
+    if obstacle:
+        raise ValueError(adoption.explain(obstacle, saved, hosted, run_dir=run_dir, command=command))
+
+
+def check_by_rehearsal(
+    args: argparse.Namespace, status: Status, settings: Table, n_workers: int, visitor: Visitor | None = None
+) -> None:
+    """Raise a ValueError unless train.py starts on this machine, with the run's software and dataset."""
+    run = read_run(status)
+    cfg = join_settings.to_config(settings)
+    compiling = ", and compiling the model" if cfg.train.compile else ""
+    logger.info(f"Checking whether this machine can join the run {run.name}{compiling}")
+
+    def keep_visiting() -> None:
+        """Stay in the lobby. A later visit reports whatever is in the way."""
+        with suppress(PeerError, RunFinished):
+            visit_run(args, visitor)
+
+    try:
+        local = rehearse(settings, run, n_workers, meanwhile=keep_visiting)
+    except ValueError as error:
+        # The usual advice is to prepare a dataset, but only this machine's copy of the run's one will do.
+        lacks_dataset = not any(Path(cfg.data_dir).glob("*.bin"))
+        if lacks_dataset:
+            copying = admission.explain_copying(run, args.address, cfg.data_dir)
+            raise ValueError(f"{error}; to use the run's dataset, {copying}") from None
+        raise
+
+    admission.require_same_program(local, run, status.commit, status.changes)
+    admission.require_same_corpus(local, run, args.address)
+    admission.require_disk_space(cfg, run)
+
+
+@contextmanager
+def _giving_up_if_refused(args: argparse.Namespace, visitor: Visitor, history: History) -> Generator[None]:
+    """Treat a refusal as one more failure of this machine's workers, and not as invalid input."""
+    try:
+        yield
+    except ValueError as error:
+        report_refusal(args, visitor, error)
+        history.log_result()
+        logger.error(f"Giving up, as this machine fails its check after waiting outside: {error}")
+        raise agent.GaveUp(1) from None
+
+
+def report_refusal(args: argparse.Namespace, visitor: Visitor, error: ValueError) -> None:
+    """Tell the first machine why this one cannot join, if it listens."""
+    refused = visitor.model_copy(update={"stage": "refused", "obstacle": f'it says "{printable(str(error))}"'})
+    with suppress(PeerError, ValueError, OSError):
+        visit(args.address, args.port, refused)
+
+
+def format_command(args: argparse.Namespace) -> str:
+    """Return the shortest command that joins the run."""
+    program = "decent join" if IS_INSTALLED else "python -m decent join"
+    port = "" if args.port == DEFAULT_PORT else f" --port {args.port}"
+    return f"{program} {args.address}{port}"
