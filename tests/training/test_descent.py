@@ -13,7 +13,8 @@ from decent.run.directory import read_descent
 from decent.run.saved_run import read_saved_run
 from scripts.common import join_newcomer
 from scripts.common.join_settings import settings_of_first, shared_part
-from tests.support.checkpoints import rewind, run_in, steps_saved
+from tests.support import samples
+from tests.support.checkpoints import assert_equal, rewind, run_in, steps_saved
 from tests.support.faults import at_call, send_signal
 from tests.support.friends import KEYS_BY_SCORED_MODEL, SETTINGS, Friends
 from tests.support.launcher import write_corpus
@@ -110,6 +111,27 @@ def test_copied_directory_is_the_same_run_even_without_its_lock_file(friends):
 def test_branch_is_another_run_although_it_has_the_name_of_its_source(friends):
     friends.train(["branch"], f"checkpoint={friends.directory}/a/ours", until=9)
     assert not read_descent(friends.directory / "branch/ours").is_same_run(read_descent(friends.directory / "b/ours"))
+
+
+@pytest.mark.parametrize(("commit", "kept_steps"), [("c15d797", [12, 20]), ("4608fa1", [6, 12, 20])])
+def test_stored_disks_of_a_joined_run_resume_as_the_same_run(launcher, tmp_path, commit, kept_steps):
+    shutil.copytree(samples.FILES / commit, tmp_path, dirs_exist_ok=True)
+    samples.write_corpus(tmp_path / "data")
+    stored = read_descent(tmp_path / "b/ours")
+    assert stored.run
+    assert stored.is_joined
+
+    sizes = "model.n_embd=8 model.vocab_size=32 train.context_length=8 train.shares=equal".split()
+    schedule = ("train.lr_schedule.name=wsd", "train.lr_schedule.decay_steps=8", "log.keep_checkpoints=1")
+    friends = Friends(launcher, tmp_path, f"data_dir={tmp_path}/data", *sizes, *schedule)
+    saved = [friends.saved(machine, 12) for machine in "ab"]
+    for started, [state] in zip(friends.train("ab", until=20), saved, strict=True):
+        assert_equal(dict(started.state["model"]), dict(state["model"]))
+
+    continued = read_descent(tmp_path / "a/ours")
+    assert continued.run == stored.run
+    assert continued.descends_from(stored)
+    assert steps_saved(tmp_path / "a") == kept_steps
 
 
 # --- A finished run that trains on ---
