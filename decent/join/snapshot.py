@@ -5,7 +5,7 @@ copies the sources once, and it and its workers import from that copy. Only the 
 __file__ and __path__, sys.path and the working directory still name the checkout, so all other files are found, and
 written, where they always are. A traceback names the copy, whose lines are the ones that ran.
 
-A worker starts through this file, which therefore imports nothing of the project:
+A worker starts through this file, which therefore imports nothing of the project ahead of the script:
 
     python snapshot.py COPY_DIRECTORY train.py ARGUMENTS...
 """
@@ -121,7 +121,24 @@ def _run_script() -> None:
     module.__file__ = script
     module.__loader__ = loader
     sys.modules["__main__"] = module
-    loader.exec_module(module)
+    try:
+        loader.exec_module(module)
+    except Exception as error:
+        with suppress(Exception):  # The error may be that the project cannot be imported.
+            _report_uncaught(error, script)
+        raise
+
+
+def _report_uncaught(error: Exception, script: str) -> None:
+    """Tell the launcher of an error that the script could not report itself, such as one in its imports."""
+    from decent.errors import first_line
+    from decent.ranks.attempt import Attempt, Ending, Outcome
+    from decent.ranks.launch import Launch
+
+    attempt = Attempt.of(Launch.from_env())
+    if attempt.outcome is None:
+        message = f"{Path(script).name} raised {type(error).__name__}: {first_line(error)}"
+        attempt.end(Outcome(Ending.OWN_ERROR, message))
 
 
 if __name__ == "__main__":

@@ -106,7 +106,9 @@ def test_machine_whose_workers_can_no_longer_start_waits_outside_and_gives_up(la
         (broken.directory / "broken_import").touch()
         restart_workers(sound)
         sound.wait_for_training(2)
-        assert states(sound)["node2"] == ("outside", "its workers cannot start (exit code 1)")
+        state, reason = states(sound)["node2"]
+        assert state == "outside"
+        assert reason.startswith("its workers cannot start (train.py raised ModuleNotFoundError: ")
         assert "node2 (10.88.0.13) waits outside for 2 min: its workers cannot start" in sound.output
         assert "node1 (10.88.0.12) has interrupted" not in first.output
 

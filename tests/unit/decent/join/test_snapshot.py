@@ -2,12 +2,16 @@
 
 import importlib
 import json
+import os
 import subprocess
 import sys
 
 import pytest
 
 from decent.join.snapshot import frozen_sources, list_sources, python_arguments
+from decent.ranks.attempt import Attempt, Ending, Outcome
+from decent.ranks.launch import Notes
+from tests.support.launcher import ROOT
 
 SCRIPT = """
 import json, sys
@@ -41,8 +45,8 @@ def checkout(tmp_path):
     return root
 
 
-def run_python(*arguments):
-    return subprocess.run([sys.executable, *arguments], capture_output=True, text=True)
+def run_python(*arguments, env=None):
+    return subprocess.run([sys.executable, *arguments], capture_output=True, text=True, env=env)
 
 
 def test_script_runs_the_old_sources_among_the_present_files(checkout, tmp_path):
@@ -85,3 +89,16 @@ def test_command_itself_imports_the_old_sources_late(checkout, tmp_path, monkeyp
 def test_environments_and_corpora_are_not_copied(checkout):
     names = {str(path.relative_to(checkout)) for path in list_sources(checkout)}
     assert names == {"script.py", "layers/__init__.py", "layers/late.py", "loose/module.py"}
+
+
+def test_error_at_import_becomes_the_outcome_of_the_workers(checkout, tmp_path):
+    (checkout / "layers/late.py").write_text("import uninstalled")
+    notes = Notes(tmp_path)
+    env = os.environ | notes.environment() | {"PYTHONPATH": str(ROOT)}
+
+    with frozen_sources(checkout, tmp_path / "copy"):
+        result = run_python(*python_arguments(checkout / "script.py"), env=env)
+
+    message = "ModuleNotFoundError: No module named 'uninstalled'"
+    assert (result.returncode, result.stderr.splitlines()[-1]) == (1, message)
+    assert Attempt(notes).outcome == Outcome(Ending.OWN_ERROR, f"script.py raised {message}")
