@@ -82,7 +82,7 @@ def give_order(overview: Overview, name: str, log_dir: Path, *, is_out: bool) ->
     if len(matches) > 1:
         raise ValueError(f"{name} stands for several machines: pass one of the ids {', '.join(matches)}")
     if not matches and name in (first.host, first.address, first.id):
-        raise ValueError(f"{name} is the first machine, which cannot wait outside: see docs/internet.md#taking-over")
+        raise ValueError(f"{name} is the first machine, which cannot wait outside: see docs/join.md#taking-over")
     if not matches:
         known = ", ".join(f"{machine.host} ({machine.id})" for machine in others) or "none but the first"
         raise ValueError(f"the run knows no machine {name}: it knows {known}")

@@ -16,7 +16,7 @@ VisitorState = Literal["checking", "ready", "blocked", "refused", "outside", "ab
 
 
 class MachineOverview(BaseModel, frozen=True):
-    """A member, or a machine that waits or was refused. docs/machines.md explains the states."""
+    """A member, or a machine that waits or was refused. docs/join.md explains the states."""
 
     id: Remark
     host: Remark

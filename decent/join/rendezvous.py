@@ -55,7 +55,7 @@ _ROUND_KEY = "round"
 
 _TAKEOVER_ADVICE = (
     "It is the first machine, which cannot wait outside: if this goes on, let another one take over "
-    "(docs/internet.md#taking-over)"
+    "(docs/join.md#taking-over)"
 )
 
 

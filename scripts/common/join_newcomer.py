@@ -219,7 +219,7 @@ def log_local_copy(run_dir: Path) -> None:
     logger.info(
         f"{run_dir} is at step {History(run_dir).newest_step()}, and {model}. The run may have gone further. If it has "
         "finished, ask the first machine's owner to repeat the command, which sends the final model here. If that "
-        "machine is gone for good, see docs/internet.md#taking-over"
+        "machine is gone for good, see docs/join.md#taking-over"
     )
 
 

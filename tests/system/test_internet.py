@@ -138,7 +138,7 @@ def test_run_survives_a_join_a_refusal_and_an_outage(launcher, tmp_path):
 
     # The commands of the guide, with a tiny model.
     guide = (ROOT / "docs/internet.md").read_text()
-    lead, follow, _ = re.findall(r"^    python (-m decent join 10\..*)$", guide, re.MULTILINE)
+    lead, follow = re.findall(r"^    python (-m decent join 10\..*)$", guide, re.MULTILINE)
     python = f"env PYTHONPATH=.:{ROOT} {sys.executable}"
     lead = re.sub(r"config/\S+", str(launcher.config), lead)
     settings = f"{MODEL} train.optim.name=muon {ENDLESS} train.n_steps={N_STEPS}"

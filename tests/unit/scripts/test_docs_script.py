@@ -70,7 +70,12 @@ def test_name_of_an_earlier_page_still_prints_a_page(capsys, name):
 
 
 @pytest.mark.parametrize(
-    ("page", "heading"), [("experiments#loss-spikes", "## Loss spikes"), ("laptops#apples-gpu", "# Getting started")]
+    ("page", "heading"),
+    [
+        ("experiments#loss-spikes", "## Loss spikes"),
+        ("laptops#apples-gpu", "# Getting started"),
+        ("internet#taking-over", "### Taking over"),
+    ],
 )
 def test_section_of_a_moved_page_is_found_or_the_whole_page_is_printed(capsys, page, heading):
     assert docs.main([page]) == 0
