@@ -45,6 +45,7 @@ class Entrant(Section):
 
     name: str
     description: str = ""  # a few words for the plot's legend
+    plotted: bool = True  # If false, it appears only in the table.
     set: str = ""  # configuration overrides, as on train.py's command line
     choices: list[str] = Field(default=[""], min_length=1)  # alternative overrides, of which tuning picks one
     workers: Count | None = None  # default: the race's

@@ -152,6 +152,23 @@ def test_invalid_variant_is_named(plan, refusal):
     assert 'paced_races.race, variant "DDP"' in refusal(experiments.main, plan)
 
 
+def test_plot_has_the_mean_curve_of_each_plotted_variant(plan, runs, monkeypatch):
+    plan.write_text(PLAN + "plotted = false")
+    experiments.run_plan(plan)
+    drawn = []
+    monkeypatch.setattr(figures, "save_picture", lambda figure, _: drawn.append(figure))
+    study = read_plan(plan)[0].paced_races["race"]
+    results = experiments.read_results(plan.with_suffix(".jsonl"))
+    first_seed, second_seed = study.reported_trials(results)["Gossip"]
+    results[first_seed]["curve"] = [(0.25, 6), (1, 4)]
+    results[second_seed]["curve"] = [(0.75, 5), (1, 3)]
+
+    experiments.draw(study, results, plan.with_suffix(".png"))
+
+    _ddp, gossip = drawn[0].axes[0].get_lines()
+    assert gossip.get_xydata().tolist() == [[30, 5.5], [60, 3.5]]
+
+
 def test_color_of_a_method_does_not_depend_on_its_place_in_the_plan(plan, runs, monkeypatch):
     experiments.run_plan(plan)
     drawn = []
