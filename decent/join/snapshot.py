@@ -75,6 +75,14 @@ def python_arguments(script: Path) -> list[str]:
     return [str(script)]
 
 
+def find_source(script: Path) -> str:
+    """Return the file that holds a script as it was when this process took its snapshot, if it has taken one."""
+    for finder in sys.meta_path:
+        if isinstance(finder, Snapshot):
+            return finder.copy_of(script)
+    return str(script)
+
+
 def list_sources(root: Path) -> Iterator[Path]:
     """Yield the Python files in `root`, in its directories, and in the packages inside those.
 

@@ -17,7 +17,7 @@ from config import Config
 from decent.errors import PeerError
 from decent.join import admission, agent
 from decent.join.machine import Machine
-from decent.join.snapshot import python_arguments
+from decent.join.workers import Program
 from decent.ranks.launch import Notes
 from decent.ranks.liveness import LINK_S
 from decent.run.elastic import RunFacts
@@ -48,11 +48,12 @@ def train(machine: Machine, settings: Table, store_port: int) -> bool:
     assert machine.notes.directory is not None
     settings_path = machine.notes.directory / "settings.toml"
     settings_path.write_text(tomli_w.dumps(settings), encoding="utf-8")
-    silence_limit_s = join_settings.to_config(settings).train.silence_limit_s or LINK_S
+    cfg = join_settings.to_config(settings)
+    silence_limit_s = cfg.train.silence_limit_s or LINK_S
 
-    arguments = [*python_arguments(TRAIN_PY), str(settings_path)]
+    program = Program(TRAIN_PY, (str(settings_path),), compiles=cfg.train.compile)
     try:
-        agent.run_agent(machine, arguments, store_port=store_port, silence_limit_s=silence_limit_s)
+        agent.run_agent(machine, program, store_port=store_port, silence_limit_s=silence_limit_s)
     except PeerError as error:
         logger.warning(f"Lost the connection to {'a machine' if machine.is_first else machine.first_address}: {error}")
         time.sleep(RETRY_S)
