@@ -22,6 +22,7 @@ class Presence(BaseModel, frozen=True):
     """A machine's latest account of itself."""
 
     visitor: Visitor
+    beacon_port: int = 0  # its end of the connection over which it writes this record
     beat: int = 0
     asks_after: int | None = None  # It wants a place in the round that follows the one with this number.
     waited_s: float = 0  # how long it has been waiting for other machines, in the rendezvous or in its workers
@@ -38,7 +39,9 @@ class Sighting:
     looked_s: float
     alive_s: float  # Its Presence has changed.
     waiting_s: float  # Its time of waiting has.
-    lost_s: float = -math.inf  # It had been silent for longer than the limit.
+    lost_s: float = -math.inf  # It had been silent for longer than the limit, or disconnected.
+    connected_port: int | None = None  # the last beacon_port from which the observer had a connection
+    is_disconnected: bool = False  # That connection has closed, so no further heartbeat can come.
 
     @property
     def silent_s(self) -> float:
@@ -46,9 +49,14 @@ class Sighting:
 
     @property
     def is_present(self) -> bool:
-        return self.silent_s < self.silence_limit_s and not self.presence.has_left
+        return self.silent_s < self.silence_limit_s and not self.is_disconnected and not self.presence.has_left
 
-    def update(self, presence: Presence, now_s: float) -> None:
+    def update(self, presence: Presence, now_s: float, *, is_connected: bool = False) -> None:
+        """Take in a new look at the machine. Only the one that hosts the store ever finds it connected."""
+        if is_connected:
+            self.connected_port = presence.beacon_port
+        self.is_disconnected = not is_connected and presence.beacon_port == self.connected_port
+
         if presence != self.presence:
             self.alive_s = now_s
         if presence.waited_s != self.presence.waited_s:

@@ -7,8 +7,9 @@ first machine writes the current Round:
     a        its workers end | asks for a place after round 1 . . . . . . . . . . . . . .| finds itself in round 2
     b        Ctrl-C, saves   | has left
 
-So only a machine that has vanished makes the others wait for a timer. A machine counts as silent if its Presence stops
-changing, and so no clocks are compared. torchrun's own rendezvous has no leader, and needs both timers and clocks.
+If a command is killed, its kernel closes its connection to the store, and the first machine sees that at once. So only
+a machine that has vanished makes the others wait for a timer. It counts as silent if its Presence stops changing, and
+so no clocks are compared. torchrun's own rendezvous has no leader, and needs both timers and clocks.
 
 A Round holds all that its machines need to start their workers, so none waits for another once it has begun. Between
 two rounds, the first machine finds out who has spoiled the last one (faults.py), and who waits outside (quarantine.py).
@@ -36,6 +37,7 @@ from decent.join.lobby import Remark, Visitor
 from decent.join.machine import Machine
 from decent.join.presence import Health, Presence, Sighting
 from decent.ranks.attempt import Phase
+from decent.ranks.sockets import list_connections, open_sockets
 from decent.ranks.waiting import as_network_error, start_daemon
 
 RUN_ID = "decent-join"
@@ -78,9 +80,12 @@ class Rounds(RendezvousHandler):
 
     Args:
         beacon: another connection to the store, which only carries the Presence. So no call blocks the heartbeats.
+        beacon_port: the local end of that connection.
     """
 
-    def __init__(self, machine: Machine, store: dist.Store, beacon: dist.Store, silence_limit_s: float) -> None:
+    def __init__(
+        self, machine: Machine, store: dist.Store, beacon: dist.Store, silence_limit_s: float, *, beacon_port: int = 0
+    ) -> None:
         self._machine = machine
         self._store = store
         self._beacon = beacon
@@ -88,7 +93,7 @@ class Rounds(RendezvousHandler):
 
         visitor = machine.visitor.model_copy(update={"address": machine.address, "n_workers": machine.n_workers})
         self._id = _FIRST_ID if machine.is_first else f"{visitor.machine_id}-{visitor.pid}"
-        self._presence = Presence(visitor=visitor)
+        self._presence = Presence(visitor=visitor, beacon_port=beacon_port)
         self._presence_lock = threading.Lock()
         self._health = Health()
 
@@ -190,7 +195,7 @@ class Rounds(RendezvousHandler):
     # Forming a round.
 
     def _count_missing_members(self) -> int:
-        """Return how many members have left, or have fallen silent while the workers start.
+        """Return how many members have left, or have been lost while the workers start.
 
         Workers that train notice a lost machine by themselves. Those that are still connecting would wait for it.
         """
@@ -384,7 +389,11 @@ class Rounds(RendezvousHandler):
             self._beacon.set(f"presence/{self._id}", self._presence.model_dump_json())
 
     def _look(self) -> dict[str, Presence]:
-        """Read all machines' Presence, and return, by id, those that have neither left nor fallen silent."""
+        """Read all machines' Presence, and return, by id, those that have neither left nor been lost."""
+        # The connections come first, so that the last Presence of a machine that has closed its own is read below.
+        connections = list_connections(open_sockets()) if self._machine.is_first else []
+        peers = {(ends.peer_address, ends.peer_port) for ends in connections}
+
         with as_network_error():
             entries = self._store.get(_IDS_KEY).decode().split()
             ids = list(dict.fromkeys(entries))
@@ -396,7 +405,8 @@ class Rounds(RendezvousHandler):
             for id_, value in zip(ids, values, strict=True):
                 presence = Presence.model_validate_json(value)
                 new = Sighting(presence, self._silence_limit_s, looked_s=now_s, alive_s=now_s, waiting_s=now_s)
-                self._sightings.setdefault(id_, new).update(presence, now_s)
+                is_connected = (presence.visitor.address, presence.beacon_port) in peers
+                self._sightings.setdefault(id_, new).update(presence, now_s, is_connected=is_connected)
             return {id_: sighting.presence for id_, sighting in self._sightings.items() if sighting.is_present}
 
     def _sightings_of_members(self) -> list[Sighting]:

@@ -3,6 +3,7 @@
 import itertools
 import time
 from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
 
 import pytest
 import torch.distributed as dist
@@ -14,6 +15,8 @@ from decent.join.machine import Machine
 from decent.join.quarantine import Quarantine
 from decent.ranks.attempt import Ending, Outcome, Phase
 from decent.ranks.launch import Notes
+from decent.ranks.sockets import list_connections, recording_sockets, shut_down
+from decent.ranks.store import host_store
 from tests.support.launcher import wait_until
 
 NEVER_S = 1e6
@@ -40,6 +43,17 @@ class Group:
         self.attempts[name] = machine.attempt
         self.machines[name] = rendezvous.Rounds(machine, self.store, self.store, self.silence_limit_s)
         return self.machines[name]
+
+    def add_connected(self, name, port):
+        """Add a machine whose heartbeats cross a real connection, and return the sockets of that."""
+        sockets = {}
+        with recording_sockets(sockets):
+            beacon = dist.TCPStore("127.0.0.1", port)
+        [beacon_port] = [ends.local_port for ends in list_connections(sockets) if ends.peer_port == port]
+
+        machine = Machine("127.0.0.1", "127.0.0.1", False, 1, Notes(None), Visitor(machine_id=name, host=name))
+        self.machines[name] = rendezvous.Rounds(machine, self.store, beacon, NEVER_S, beacon_port=beacon_port)
+        return sockets
 
     def ask(self, name):
         return self.threads.submit(self.machines[name].next_rendezvous)
@@ -109,6 +123,25 @@ def test_silent_member_is_dropped_and_may_return(group):
     group.add("b")  # by way of the lobby
     assert group.begin_round("a", "b") == [(0, 3), (1, 3), (2, 3)]
     assert first.num_nodes_waiting() == 0
+
+
+def test_killed_command_is_dropped_without_a_timer_and_one_that_lives_is_awaited(group):
+    server = host_store("127.0.0.1", 0, timedelta(seconds=30))
+    group.store = dist.TCPStore("127.0.0.1", server.port)
+    group.add("first")
+    group.add_connected("a", server.port)
+    sockets_of_b = group.add_connected("b", server.port)
+    assert group.begin_round("a", "b") == [(0, 3), (1, 3), (2, 3)]
+
+    group.machines["a"].stop(has_left=False)  # It is too busy for heartbeats, as after its worker ran out of memory.
+    group.machines["b"].stop(has_left=False)
+    shut_down(sockets_of_b)
+    asked = group.ask("first")
+    time.sleep(0.3)
+    assert not asked.done()
+
+    assert [future.result(timeout=30).world_size for future in (group.ask("a"), asked)] == [2, 2]
+    assert [group.quarantine.count_faults(name) for name in "ab"] == [0, 1]
 
 
 def test_member_that_vanishes_while_the_workers_start_ends_the_round(group):
