@@ -133,7 +133,7 @@ def _run_script() -> None:
         loader.exec_module(module)
     except Exception as error:
         with suppress(Exception):  # The error may be that the project cannot be imported.
-            _report_uncaught(error, script)
+            _report_uncaught(error, script=sys.argv[0])  # spare.py has put the script that it runs there.
         raise
 
 

@@ -14,6 +14,8 @@ import sys
 import time
 from pathlib import Path
 
+from tests.support.mishaps import when_worker_starts
+
 SEQUENCE_S = 0.02
 GAME_FACTOR = 10
 
@@ -34,8 +36,11 @@ def become_desktop(directory: Path) -> None:
 def patch_worker() -> None:
     import torch
 
-    if os.path.exists("broken"):
-        sys.modules["model"] = None
+    def break_imports():
+        if os.path.exists("broken"):
+            sys.modules["model"] = None
+
+    when_worker_starts(break_imports)
 
     def after_forward(module, inputs, outputs):
         if type(module).__name__ != "GPT" or not module.training:

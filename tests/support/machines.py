@@ -68,6 +68,12 @@ class Machine:
         return self.output.splitlines()[-1]
 
     @property
+    def children(self):
+        """The process ids of the command's workers, and then of its spares. It must not be in a namespace."""
+        pids = subprocess.getoutput(f"ps -o pid= --sort=start_time --ppid {self.process.pid}")
+        return [int(pid) for pid in pids.split()]
+
+    @property
     def output(self):
         return (self.directory / "output").read_text()
 

@@ -8,10 +8,23 @@ import signal
 import sys
 
 
+def when_worker_starts(function):
+    """Call a function when this process becomes a worker. A spare does when it gets its rank, and a command never."""
+
+    def watch(event, arguments):
+        if event == "os.putenv" and arguments[0] == b"RANK":
+            function()
+
+    is_spare = "LOCAL_RANK" in os.environ and "RANK" not in os.environ
+    if is_spare:
+        sys.addaudithook(watch)
+    elif "DECENT_JOIN_NOTES" in os.environ:
+        function()
+
+
 def break_imports():
-    """Make the workers fail before any code of the project runs, as after the removal of a package."""
-    is_worker = "DECENT_JOIN_NOTES" in os.environ
-    if is_worker and os.path.exists("broken_import"):
+    """Make the workers fail in train.py's imports, as after the removal of a package."""
+    if os.path.exists("broken_import"):
         sys.modules["model"] = None
 
 
@@ -31,5 +44,5 @@ def vanish_in_the_rendezvous(event, arguments):
 
 
 if __name__ == "__main__":
-    break_imports()
+    when_worker_starts(break_imports)
     sys.addaudithook(vanish_in_the_rendezvous)
