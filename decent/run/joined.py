@@ -11,7 +11,7 @@ from torch import nn
 from torch.optim import Optimizer
 
 from decent.backend import Backend
-from decent.ranks import network, waiting
+from decent.ranks import waiting
 from decent.ranks.attempt import Attempt, Ending, Outcome, Phase
 from decent.ranks.launch import Note, Notes
 from decent.ranks.liveness import Liveness
@@ -46,6 +46,7 @@ class JoinedMembership:
 
     def __init__(self, world: World) -> None:
         self.notes = Notes.of(world)
+        self.speed_notes = self.notes.of_worker(world.local_rank)
         self._attempt = Attempt(self.notes)
         self.has_terminal = world.local_rank == 0
         self.may_open_init_from = 0 in world.node_ranks  # Only the first machine has rank 0.
@@ -66,6 +67,7 @@ class JoinedMembership:
         return replace(world, slowest_connection=self.members.slowest_connection, gradient_ranks=gradient_ranks)
 
     def publish_run(self, world: World, cfg: Config, *, name: str, run_id: str, corpus: dict[str, str]) -> None:
+        assert self.members is not None, "gather() comes first"
         facts = RunFacts(
             name=name,
             run_id=run_id,
@@ -74,7 +76,7 @@ class JoinedMembership:
             corpus=corpus,
             data_dir=str(Path(cfg.data_dir).resolve()),
             sizes=sizes_of(cfg),
-            addresses=world.all_gather(network.listening_address()),
+            addresses=[machine.address for machine in self.members.machines for _ in machine.ranks],
         )
         if world.local_rank == 0:
             self.notes.write(Note.RUN, facts.model_dump())

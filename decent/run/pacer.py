@@ -110,7 +110,10 @@ class Pacer:
         self._speeds.append([round_.speed for round_ in by_rank])
         if self._run.cfg.train.shares != "auto" or len(self._speeds) < N_ROUNDS:
             return False
-        return self._split_if_faster(steps_done)
+
+        speeds = load_balance.median_speeds(self._speeds)
+        load_balance.remember_speed(self._run.membership.speed_notes, speeds[self._run.world.rank])
+        return self._split_if_faster(steps_done, speeds)
 
     def _end_round(self) -> _Round:
         """Return this rank's means since the last call."""
@@ -131,7 +134,7 @@ class Pacer:
             loss=self._log.recent_loss,
         )
 
-    def _split_if_faster(self, steps_done: int) -> bool:
+    def _split_if_faster(self, steps_done: int, speeds: Sequence[Speed]) -> bool:
         run = self._run
         old_shares = run.world.shares
         shares = load_balance.propose_shares(old_shares, self._speeds)
@@ -140,7 +143,6 @@ class Pacer:
         if self._refused_shares and not load_balance.differ_much(shares, self._refused_shares):
             return False
 
-        speeds = load_balance.median_speeds(self._speeds)
         imbalance = self._describe_imbalance(old_shares, speeds)
         try:
             self._weigh(shares, steps_done)

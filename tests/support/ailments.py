@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import torch
 
+from decent.ranks.keepalive import Closed, Links
 from decent.run import pacer
 from decent.run.hardware import load_balance
 from decent.run.loop import Loop
@@ -14,9 +15,9 @@ from decent.transport import background
 
 
 def on_ranks(ranks, ailment, **options):
-    """Return the argument `first` of `Launcher.run` with which these ranks call a function of this module."""
+    """Return the argument `first` of `Launcher.run` with which these ranks call a function, such as those below."""
     call = f"{ailment.__name__}(**{options!r})"
-    return f"from {__name__} import *\nif int(os.environ.get('RANK', 0)) in {list(ranks)}:\n    {call}\n"
+    return f"from {ailment.__module__} import *\nif int(os.environ.get('RANK', 0)) in {list(ranks)}:\n    {call}\n"
 
 
 def around_model(before=None, after=None):
@@ -80,6 +81,11 @@ def spoil_evaluations():
             return outputs[0], outputs[1] * torch.nan
 
     torch.nn.modules.module.register_module_forward_hook(hook)
+
+
+def hear_nothing_from(rank):
+    """Make the link to a rank time out here, while the other ranks' links still wait for their own limit."""
+    Links.events = lambda _: iter([Closed(rank, was_silent=True)])
 
 
 def name_hosts():

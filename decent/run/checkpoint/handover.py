@@ -70,9 +70,10 @@ def read_handover(
 
     # Ranks that are behind take the small parts, such as the log's state, from a donor. Optimizers stay where they are.
     parts: dict[str, dict[str, Any]] = {}
-    if world.rank == roles.donors[0] and len(roles.donors) < world.world_size:
-        parts = {name: {} if _is_optimizer_state(part) else part for name, part in state["parts"].items()}
-    parts = world.broadcast(parts, source=roles.donors[0])
+    if len(roles.donors) < world.world_size:
+        if world.rank == roles.donors[0]:
+            parts = {name: {} if _is_optimizer_state(part) else part for name, part in state["parts"].items()}
+        parts = world.broadcast(parts, source=roles.donors[0])
 
     if world.rank in roles.receivers:
         state = WorkerState(parts=parts, warmup_from=newest.step)

@@ -55,9 +55,8 @@ class Members:
         self._notes = Notes.of(world)
 
         local_record = _Record.model_validate(self._notes.read(Note.MEMBERS) or {"own_id": secrets.token_hex(8)})
-        self.machines = _gather_machines(world, local_record.own_id)
+        self.machines, self._previous = _gather_machines(world, local_record)
         self._local = next(machine for machine in self.machines if world.rank in machine.ranks)
-        self._previous = world.broadcast(local_record, source=0)
         self._names = _choose_names(self.machines, self._previous.names)
 
         self._newcomers = [machine for machine in self.machines[1:] if machine.id not in self._previous.names]
@@ -167,11 +166,12 @@ class Members:
             self._notes.write(Note.MEMBERS, record.model_dump())
 
 
-def _gather_machines(world: World, own_id: str) -> list[Member]:
-    """Return all machines, in the order of their ranks. A collective."""
+def _gather_machines(world: World, local_record: _Record) -> tuple[list[Member], _Record]:
+    """Return all machines in the order of their ranks, and the first one's record. A collective."""
     node_of_rank = world.find_nodes()
     gpu = device_name(world.device) if world.device.type == "cuda" else ""
-    per_rank = world.all_gather((own_id, socket.gethostname(), listening_address(), gpu))
+    introduction = (local_record.own_id, socket.gethostname(), listening_address(), gpu)
+    per_rank, records = zip(*world.all_gather((introduction, local_record if world.rank == 0 else None)), strict=True)
 
     machines = []
     for node in range(node_of_rank[-1] + 1):
@@ -180,7 +180,7 @@ def _gather_machines(world: World, own_id: str) -> list[Member]:
         gpu_counts = Counter(gpu for _, _, _, gpu in per_rank[ranks[0] : ranks[-1] + 1] if gpu)
         gpus = ", ".join(f"{n} x {name}" for name, n in gpu_counts.items()) or "none"
         machines.append(Member(id_, printable(host.strip() or address), address, gpus, ranks))
-    return machines
+    return machines, records[0]
 
 
 def _choose_names(machines: list[Member], previous_names: dict[str, str]) -> dict[str, str]:
