@@ -1,0 +1,236 @@
+"""Measure for how long the other machines of a run stand still when one joins, is killed, or loses its link.
+
+    python -m scripts.lab.pauses gossip streaming --repeats 3
+
+Four emulated nodes train the quick start's model on links of 5 Mbit/s, with a round trip of 60 ms and a silence limit
+of 10 s. A sleep fills each step up to 0.3 s. Three nodes start, and between stretches of steady training:
+
+    join   a fourth starts its command
+    kill   all processes of one get SIGKILL
+    cut    the link of another drops all packets
+
+A pause is the time that a survivor loses in steps of more than twice the usual length, and the worst survivor counts.
+A run takes about two minutes. It needs Linux, iproute2, /dev/net/tun, and root or user namespaces.
+"""
+
+import argparse
+import json
+import os
+import shutil
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from itertools import pairwise
+from pathlib import Path
+from statistics import median
+from tempfile import TemporaryDirectory
+from typing import NamedTuple
+
+import numpy as np
+
+from scripts.common.markdown_table import markdown
+from scripts.lab import step_times
+from scripts.lab.network import Lab, LabError, build_lab, node_environment, positive
+from scripts.lab.step_times import STEP_S
+
+ROOT = Path(__file__).resolve().parents[2]
+CONFIG = ROOT / "config/quickstart.toml"
+FIRST_ADDRESS = "10.88.0.11"  # of node0, which starts first and is never taken out
+
+RATE = "5mbit"
+ROUND_TRIP_MS = 60
+VOCAB_SIZE = 4096
+SETTINGS = (
+    f"model.vocab_size={VOCAB_SIZE}",
+    "train.global_batch_size=4",
+    "train.n_steps=5000",
+    "train.silence_limit_s=10",
+    "log.run_name=run",
+    "log.eval_interval=1000000",
+    "log.checkpoint_interval=1000000",
+)
+
+EVENTS = ("join", "kill", "cut")
+_SURVIVORS = (0, 1)
+_SETTLE_LIMIT_S = 600
+
+
+class System(NamedTuple):
+    """A way to train on the nodes. After every step, each worker does what step_times.record_step() does.
+
+    Attributes:
+        command: returns the command line of a node, given its number and its working directory. That holds the
+            dataset, in bin/.
+        n_settled_steps: how many steps all members make together before the next event.
+        environment: variables that the commands need.
+        runs_join: whether the workers are those of `decent join`, whose steps are padded and recorded from outside.
+    """
+
+    command: Callable[[int, Path], list[str]]
+    n_settled_steps: int = 40
+    environment: Mapping[str, str] = {}
+    runs_join: bool = False
+
+
+class Step(NamedTuple):
+    end_s: float
+    n_members: int
+
+
+def _under_join(*overrides: str, n_settled_steps: int = 40) -> System:
+    def command(node: int, _: Path) -> list[str]:
+        settings = [str(CONFIG), *SETTINGS, *overrides] if node == 0 else []
+        paths = ["data_dir=bin", f"log_dir=disk{node}"]
+        return [sys.executable, str(ROOT / "scripts/join.py"), FIRST_ADDRESS, *settings, *paths]
+
+    return System(command, n_settled_steps, runs_join=True)
+
+
+SYSTEMS = {
+    "gossip": _under_join(),
+    "streaming": _under_join("train.backend=diloco", "train.streaming=true"),
+    "gossip-compiled": _under_join("train.compile=true", n_settled_steps=80),  # Its spares take longer to get ready.
+    "gossip-in-succession": _under_join(n_settled_steps=2),  # No spare is ready for the kill.
+}
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("systems", nargs="+", choices=SYSTEMS)
+    parser.add_argument("--repeats", type=positive, default=1, help="runs of each system (default: %(default)s)")
+    parser.add_argument("--results", type=Path, help="file to which a line of JSON is appended for each run")
+    parser.add_argument("--keep", type=Path, help="new directory for the logs of the runs")
+    args = parser.parse_args()
+
+    rows = []
+    try:
+        if args.keep:
+            args.keep.mkdir()
+        for name in args.systems:
+            runs = [_run(name, repeat, results=args.results, keep=args.keep) for repeat in range(args.repeats)]
+            rows.append({"Median seconds": name} | {e: f"{median(run[e] for run in runs):.1f}" for e in EVENTS})
+    except (LabError, OSError) as error:
+        parser.exit(2, f"{error}\n")
+    print(markdown(rows))
+
+
+def _run(name: str, repeat: int, *, results: Path | None, keep: Path | None) -> dict[str, float]:
+    pauses_s = measure(SYSTEMS[name], keep=keep / f"{name}-{repeat}" if keep else None)
+    line = json.dumps({"system": name, **{f"{event}_s": round(pauses_s[event], 2) for event in EVENTS}})
+    print(line, flush=True)
+    if results:
+        with open(results, "a") as file:
+            print(line, file=file)
+    return pauses_s
+
+
+def measure(system: System, *, keep: Path | None = None) -> dict[str, float]:
+    """Return the seconds of the pause at each of EVENTS. Raises a LabError if the nodes do not train together.
+
+    Args:
+        keep: a new directory to work in, which keeps the logs.
+    """
+    with ExitStack() as stack:
+        directory = (keep or Path(stack.enter_context(TemporaryDirectory())) / "run").resolve()
+        directory.mkdir()
+        _write_dataset(directory / "bin")
+
+        lab = stack.enter_context(build_lab([RATE] * 4, ROUND_TRIP_MS, rootless=os.geteuid() != 0))
+        nodes = _Nodes(lab, system, directory)
+
+        for node in range(3):
+            nodes.start(node)
+        nodes.wait_until_settled(since_s=0)
+
+        pauses_s = {}
+        for event, act, node in zip(EVENTS, (nodes.start, nodes.kill, nodes.cut), (3, 2, 3), strict=True):
+            since_s = time.time()
+            act(node)
+            nodes.wait_until_settled(since_s)
+            pauses_s[event] = max(sum_pauses(nodes.read_steps(survivor), since_s) for survivor in _SURVIVORS)
+        return pauses_s
+
+
+def sum_pauses(steps: Sequence[Step], since_s: float) -> float:
+    """Return the time lost in those steps that have ended after since_s, and took over twice the usual length."""
+    delays_s = [step.end_s - previous.end_s - STEP_S for previous, step in pairwise(steps) if step.end_s > since_s]
+    return sum(delay_s for delay_s in delays_s if delay_s > STEP_S)
+
+
+class _Nodes:
+    """The commands on the nodes of a lab. They end with the lab."""
+
+    def __init__(self, lab: Lab, system: System, directory: Path) -> None:
+        self._lab = lab
+        self._system = system
+        self._directory = directory
+        self._running: dict[int, subprocess.Popen[bytes]] = {}
+
+        # Killed commands leave their temporary files behind. The compiler's cache is here too, and so starts empty.
+        temporary = directory / "tmp"
+        temporary.mkdir()
+        self._environment = node_environment() | {"TMPDIR": str(temporary), **system.environment}
+
+        if system.runs_join:
+            shutil.copyfile(step_times.__file__, temporary / "sitecustomize.py")
+            self._environment["PYTHONPATH"] = str(temporary)
+
+    def start(self, node: int) -> None:
+        arguments = self._system.command(node, self._directory)
+        command = self._lab.command(*arguments, node=f"node{node}", cwd=self._directory)
+        with open(self._output_of(node), "a") as output:
+            self._running[node] = subprocess.Popen(
+                command,
+                env=self._environment,
+                stdin=subprocess.DEVNULL,
+                stdout=output,
+                stderr=output,
+                start_new_session=True,
+            )
+
+    def kill(self, node: int) -> None:
+        self._lab.run("sh", "-c", f"kill -KILL $(ip netns pids node{node}) || true")
+        self._running.pop(node).wait()
+
+    def cut(self, node: int) -> None:
+        self._lab.run("ip", "link", "set", f"node{node}", "nomaster")
+        self.kill(node)  # Nobody can see that any more, and it frees the CPUs.
+
+    def read_steps(self, node: int) -> list[Step]:
+        path = self._directory / f"node{node}.steps"
+        whole_lines = path.read_text().split("\n")[:-1] if path.exists() else []
+        return [Step(float(end_s), int(n_members)) for end_s, n_members in map(str.split, whole_lines)]
+
+    def wait_until_settled(self, since_s: float) -> None:
+        """Return when exactly the running nodes have trained together for a while."""
+        deadline_s = time.monotonic() + _SETTLE_LIMIT_S
+        while behind := [node for node in self._running if not self._has_settled(node, since_s)]:
+            ended = [node for node, process in self._running.items() if process.poll() is not None]
+            if ended or time.monotonic() > deadline_s:
+                raise LabError(f"{len(self._running)} nodes did not train together: {self._quote(ended or behind)}")
+            time.sleep(0.25)
+
+    def _has_settled(self, node: int, since_s: float) -> bool:
+        steps = [step for step in self.read_steps(node) if step.end_s > since_s]
+        return sum(step.n_members == len(self._running) for step in steps) >= self._system.n_settled_steps
+
+    def _output_of(self, node: int) -> Path:
+        return self._directory / f"node{node}.txt"
+
+    def _quote(self, nodes: Iterable[int]) -> str:
+        last_lines = {node: self._output_of(node).read_text().strip().rpartition("\n")[2] for node in nodes}
+        return "; ".join(f'node{node} says "{line}"' for node, line in last_lines.items())
+
+
+def _write_dataset(directory: Path) -> None:
+    """Write random tokens with frequencies like those of text. The loss on them means nothing."""
+    directory.mkdir()
+    tokens = np.random.default_rng(0).zipf(1.3, 200_000).clip(1, VOCAB_SIZE) - 1
+    for split in ("train", "val"):
+        tokens.astype("<u2").tofile(directory / f"{split}.bin")
+
+
+if __name__ == "__main__":
+    main()

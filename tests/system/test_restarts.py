@@ -1,0 +1,92 @@
+"""Many restarts of a real `decent join` run, and the benchmark of their pauses."""
+
+import os
+import re
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+
+from scripts.lab import pauses
+from tests.support.launcher import wait_until
+from tests.support.machines import Machine, stopping
+from tests.system.test_join import Commands
+
+pytestmark = pytest.mark.linux
+
+
+def find_processes(machine):
+    """Return all living processes in a machine's working directory, whoever their parent is by now."""
+    pids = set()
+    for link in Path("/proc").glob("[0-9]*/cwd"):
+        with suppress(OSError):
+            if link.readlink() == machine.directory:
+                pids.add(int(link.parent.name))
+    return pids
+
+
+def read_usage(machine):
+    """Return the command's memory in MB, its threads and its open files."""
+    process = Path(f"/proc/{machine.process.pid}")
+    status = dict(re.findall(r"(\w+):\s+(\d+)", (process / "status").read_text()))
+    return int(status["RssAnon"]) / 1e3, int(status["Threads"]), len(os.listdir(process / "fd"))
+
+
+@pytest.mark.slow
+@pytest.mark.fault
+@pytest.mark.timeout(1800)
+def test_twenty_restarts_leave_no_process_behind_and_do_not_grow_the_command(launcher, tmp_path):
+    commands = Commands(launcher)
+    with stopping(*(Machine(launcher, tmp_path / name) for name in ("first", "second"))) as machines:
+        first, second = machines
+        second.start(commands.follow)
+        first.start(commands.lead)
+
+        def settle(*, after_start):
+            """Wait until each machine has one worker that trains, and one spare. Return the commands' usage."""
+            for machine in machines:
+                machine.wait_for_training(2, after_start=after_start)
+                machine.wait_for(lambda machine=machine: len(machine.children) == 2)
+                assert find_processes(machine) == {machine.process.pid, *machine.children}
+            return [read_usage(machine) for machine in machines]
+
+        usage_before = settle(after_start=0)
+        for n_restarts in range(1, 21):
+            worker, spare = second.children
+            os.kill(worker, signal.SIGKILL if n_restarts == 10 else signal.SIGTERM)
+            usage = settle(after_start=n_restarts)
+            assert second.children[0] == spare
+
+        # The machine whose worker was killed has kept its place and its state.
+        assert first.starts == [2] * 21
+        assert "receives the model" not in second.output
+
+        print(usage_before, usage)
+        for (mb_before, threads_before, files_before), (mb, threads, files) in zip(usage_before, usage, strict=True):
+            assert mb < mb_before + 5
+            assert threads <= threads_before + 2  # A few are open only for a moment.
+            assert files <= files_before + 4
+
+        # A worker stops for a signal to its command. A spare also ends with a command that is killed.
+        _, spare = second.children
+        second.send("KILL")
+        wait_until(lambda: spare not in find_processes(second))
+        first.send("TERM")
+        first.exit_code()
+        wait_until(lambda: not find_processes(first) and not find_processes(second))
+
+
+def test_pause_counts_only_long_steps_after_the_event():
+    ends_s = [0, 5, 5.3, 5.8, 8.1, 9.1, 9.4]
+    steps = [pauses.Step(end_s, n_members=2) for end_s in ends_s]
+    assert pauses.sum_pauses(steps, since_s=5.1) == pytest.approx(2.0 + 0.7)
+
+
+@pytest.mark.slow
+@pytest.mark.lab
+@pytest.mark.timeout(1800)
+def test_benchmark_measures_all_three_pauses():
+    pauses_s = pauses.measure(pauses.SYSTEMS["gossip-in-succession"])
+    assert list(pauses_s) == list(pauses.EVENTS)
+    assert min(pauses_s.values()) > 0
