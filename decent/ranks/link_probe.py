@@ -11,7 +11,7 @@ A small model gets short messages. If they end before TCP has filled a long link
 
 import os
 import time
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import partial
 
 import torch
@@ -37,9 +37,15 @@ _MIN_SECOND_HALF = 1 / 8
 _MIN_ROUND_TRIPS = 2.5
 
 
-def measure_connections(world: World, ranks: Sequence[int], n_parameters: int) -> dict[tuple[int, int], Connection]:
-    """Return the connections between these ranks, by (lower rank, higher rank). A collective of all ranks."""
-    peers = _list_peers(world.rank, ranks)
+def measure_connections(
+    world: World, ranks: Sequence[int], n_parameters: int, known_ranks: Collection[int] = ()
+) -> dict[tuple[int, int], Connection]:
+    """Return the connections between these ranks, by (lower rank, higher rank). A collective of all ranks.
+
+    Args:
+        known_ranks: those among them whose connections with each other are left out.
+    """
+    peers = [peer for peer in _list_peers(world.rank, ranks) if not {world.rank, peer}.issubset(known_ranks)]
     n_bytes = min(max(n_parameters // 8 // len(ranks), _MIN_BYTES), _MAX_BYTES)
 
     # Small messages would queue behind other pairs' large ones, so all round trips come first.

@@ -82,6 +82,24 @@ def test_log_names_who_comes_and_goes_and_only_a_join_measures_the_links():
         assert explanation is None if world.rank == 0 else "alice, pauses" in explanation
 
 
+@in_workers(4, 1)
+def test_newcomer_is_measured_with_the_first_machine_and_the_fastest_other_one():
+    world = World.from_env()
+    connections = {pair: Connection(1e3 if 1 in pair else 1e4, 0.1) for pair in combinations(range(4), 2)}
+
+    with tempfile.TemporaryDirectory() as directory:
+        os.environ[JOIN_VARIABLE] = directory
+        with patch.object(members, "measure_connections", return_value=connections):
+            start(world)
+
+        if world.rank == 3:  # It comes back as a new member.
+            Notes(Path(directory)).remove(Note.MEMBERS)
+        found, _, n_bytes = start(world)
+
+    assert n_bytes // 2**18 == [1, 0, 1, 2][world.rank]
+    assert found.slowest_connection.bytes_per_s == 1e3
+
+
 @in_workers(3, 1)
 def test_log_names_the_machine_or_the_pair_that_limits_the_traffic():
     world = World.from_env()

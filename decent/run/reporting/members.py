@@ -1,7 +1,7 @@
 """The machines of a `decent join` run: a table of them at each start, and who has joined, left or been lost.
 
 Ranks change at every restart, so the log calls machines by their host names. The workers of the first machine leave a
-note for their successors, with the members and their measured connections. Those are measured again only after a join.
+note for their successors, with the members and their measured connections. A join adds those of the newcomers.
 """
 
 import secrets
@@ -25,6 +25,8 @@ from decent.run.progress import announce
 
 _CLEARLY_SLOWER = 1.5  # A machine is named as the limit if all others have this many times its bandwidth.
 
+_Measured = tuple[str, str, Connection]  # the ids of two machines, and the connection between them
+
 
 class Member(NamedTuple):
     id: str  # A machine that comes back after an outage has a new one.
@@ -39,7 +41,7 @@ class _Record(BaseModel):
 
     own_id: str
     names: dict[str, str] = {}  # by id, of the last machines that trained
-    connections: list[tuple[str, str, Connection]] = []
+    connections: list[_Measured] = []
     leaving: list[str] = []  # the ids of those that said so
 
 
@@ -63,7 +65,7 @@ class Members:
         self._measured = self._previous.connections  # Those to a former member still show how fast a machine is.
         if self._newcomers:
             self._measured = self._measure(n_parameters)
-        self._connections = [(a, b, connection) for a, b, connection in self._measured if {a, b} <= self._names.keys()]
+        self._connections = self._among_present(self._measured)
 
     @property
     def slowest_connection(self) -> Connection | None:
@@ -111,10 +113,29 @@ class Members:
             return f"Saving after step {step}: the run continues without {names}, after a restart of the workers"
         return f"Saving after step {step}: the run continues after a restart of the workers"
 
-    def _measure(self, n_parameters: int) -> list[tuple[str, str, Connection]]:
-        id_of = {machine.ranks[0]: machine.id for machine in self.machines}
-        by_ranks = measure_connections(self._world, list(id_of), n_parameters)
-        return [(id_of[a], id_of[b], connection) for (a, b), connection in by_ranks.items()]
+    def _measure(self, n_parameters: int) -> list[_Measured]:
+        """Return the known connections between the machines that are here, and new ones of the newcomers.
+
+        Nobody trains meanwhile, so a newcomer is measured with only two members. One is the first machine, which never
+        leaves. The other is the fastest, which limits it the least, and shows any detour through a VPN's hub.
+        """
+        first, *others = [machine for machine in self.machines if machine not in self._newcomers]
+        others.sort(key=self._bandwidth_of, reverse=True)
+        members = [first, *others[:1]]
+
+        id_of = {machine.ranks[0]: machine.id for machine in [*members, *self._newcomers]}
+        member_ranks = [machine.ranks[0] for machine in members]
+        by_ranks = measure_connections(self._world, list(id_of), n_parameters, member_ranks)
+
+        known = self._among_present(self._measured)
+        return known + [(id_of[a], id_of[b], connection) for (a, b), connection in by_ranks.items()]
+
+    def _among_present(self, connections: list[_Measured]) -> list[_Measured]:
+        return [(a, b, connection) for a, b, connection in connections if {a, b} <= self._names.keys()]
+
+    def _bandwidth_of(self, machine: Member) -> float:
+        link = self._link_of(machine.id)
+        return link.bytes_per_s if link else 0.0
 
     def _link_of(self, id_: str) -> Connection | None:
         """Return a machine's median round trip, and its bandwidth to its fastest peer, which limits it the least."""
