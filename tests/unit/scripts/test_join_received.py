@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 
 from decent.join import admission
 from decent.join.status import Status
+from decent.ranks.launch import Notes
 from scripts import join
 from scripts.common import join_newcomer
 from scripts.common.join_settings import PRIVATE_KEYS, changed, settings_of_newcomer, to_config
@@ -35,6 +36,12 @@ def test_facts_that_become_a_path_a_command_or_a_connection_are_checked(facts):
     assert join_newcomer.read_run(STATUS) == RUN
     with pytest.raises(ValueError, match="version"):
         join_newcomer.read_run(STATUS.model_copy(update={"run": STATUS.run | facts}))
+
+
+@pytest.mark.parametrize("name", ["TORCH_COMPILER_COLLECTIVES", "TORCHINDUCTOR_DISTRIBUTED_MAX_AUTOTUNE_GEMM"])
+def test_workers_do_not_inherit_a_switch_that_makes_the_compiler_unpickle(monkeypatch, tmp_path, name):
+    monkeypatch.setenv(name, "1")
+    assert Notes(tmp_path).environment()[name] == "0"
 
 
 @pytest.mark.parametrize("commit", ["main; ls", "--orphan=abcdef", "abcdef\n", "$(ls)"])
