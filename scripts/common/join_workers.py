@@ -53,7 +53,7 @@ def train(machine: Machine, settings: Table, store_port: int) -> bool:
 
     program = Program(TRAIN_PY, (str(settings_path),), compiles=cfg.train.compile)
     try:
-        agent.run_agent(machine, program, store_port=store_port, silence_limit_s=silence_limit_s)
+        agent.run_program(machine, program, store_port=store_port, silence_limit_s=silence_limit_s)
     except PeerError as error:
         logger.warning(f"Lost the connection to {'a machine' if machine.is_first else machine.first_address}: {error}")
         time.sleep(RETRY_S)
