@@ -67,6 +67,12 @@ class Group:
 
 
 @pytest.fixture
+def server():
+    """Provide a store on a real port. Request it before `group`, whose teardown still writes to it."""
+    return host_store("127.0.0.1", 0, timedelta(seconds=30))
+
+
+@pytest.fixture
 def group(tmp_path, monkeypatch):
     monkeypatch.setattr(rendezvous, "BEAT_S", 0.05)
     monkeypatch.setattr(rendezvous, "POLL_S", 0.01)
@@ -125,8 +131,7 @@ def test_silent_member_is_dropped_and_may_return(group):
     assert first.num_nodes_waiting() == 0
 
 
-def test_killed_command_is_dropped_without_a_timer_and_one_that_lives_is_awaited(group):
-    server = host_store("127.0.0.1", 0, timedelta(seconds=30))
+def test_killed_command_is_dropped_without_a_timer_and_one_that_lives_is_awaited(server, group):
     group.store = dist.TCPStore("127.0.0.1", server.port)
     group.add("first")
     group.add_connected("a", server.port)
