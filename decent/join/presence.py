@@ -52,7 +52,7 @@ class Sighting:
         return self.silent_s < self.silence_limit_s and not self.is_disconnected and not self.presence.has_left
 
     def update(self, presence: Presence, now_s: float, *, is_connected: bool = False) -> None:
-        """Take in a new look at the machine. Only the one that hosts the store ever finds it connected."""
+        """Record the latest Presence. Only the first machine hosts the store, and so can set `is_connected`."""
         if is_connected:
             self.connected_port = presence.beacon_port
         self.is_disconnected = not is_connected and presence.beacon_port == self.connected_port

@@ -69,18 +69,20 @@ def frozen_sources(root: Path, directory: Path) -> Generator[None]:
 
 def python_arguments(script: Path) -> list[str]:
     """Return the arguments with which Python runs a script on the same sources as this process."""
-    for finder in sys.meta_path:
-        if isinstance(finder, Snapshot):
-            return [finder.copy_of(__file__), str(finder.directory), str(script)]
-    return [str(script)]
+    snapshot = _find_installed_snapshot()
+    if snapshot is None:
+        return [str(script)]
+    return [snapshot.copy_of(__file__), str(snapshot.directory), str(script)]
 
 
 def find_source(script: Path) -> str:
     """Return the file that holds a script as it was when this process took its snapshot, if it has taken one."""
-    for finder in sys.meta_path:
-        if isinstance(finder, Snapshot):
-            return finder.copy_of(script)
-    return str(script)
+    snapshot = _find_installed_snapshot()
+    return snapshot.copy_of(script) if snapshot else str(script)
+
+
+def _find_installed_snapshot() -> Snapshot | None:
+    return next((finder for finder in sys.meta_path if isinstance(finder, Snapshot)), None)
 
 
 def list_sources(root: Path) -> Iterator[Path]:

@@ -32,7 +32,7 @@ class Membership(Protocol):
     """The methods are in the order in which a start calls them. Those that take a World are collectives."""
 
     notes: Notes  # for the launcher, and for the workers that it starts next
-    speed_notes: Notes  # in which this worker's speed outlasts a restart. They keep nothing unless a pacer renews it.
+    speed_notes: Notes  # These keep this worker's speed across a restart, but only under `decent join`.
     members: Members | None  # the machines by name, once they have been gathered
     has_terminal: bool  # whether this rank's log goes to the terminal
     may_open_init_from: bool  # whether this rank's own user has set that key

@@ -105,9 +105,10 @@ def _enter_until_finished(
         logger.info(f"Joining the run {run.name} from {address} with {n_workers} worker{'s' * (n_workers > 1)}")
         history.follow_rollbacks(status.rollbacks)
         try:
-            if _train_as_member(
+            has_finished = _train_as_member(
                 args, reply, settings, visitor=visitor, history=history, failure_times_s=failure_times_s
-            ):
+            )
+            if has_finished:
                 return
         except _JointStartFailed:
             logger.info(f"Waiting, until Ctrl-C: {status.host} tries to start without this machine")
@@ -136,6 +137,7 @@ def _train_as_member(
             history=history,
             failure_times_s=failure_times_s,
         )
+
         try:
             return train(machine, settings, reply.status.store_port)
         except LeftOut:

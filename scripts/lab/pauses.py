@@ -110,7 +110,8 @@ def main() -> None:
             args.keep.mkdir()
         for name in args.systems:
             runs = [_run(name, repeat, results=args.results, keep=args.keep) for repeat in range(args.repeats)]
-            rows.append({"Median seconds": name} | {e: f"{median(run[e] for run in runs):.1f}" for e in EVENTS})
+            medians = {event: f"{median(run[event] for run in runs):.1f}" for event in EVENTS}
+            rows.append({"Median seconds": name, **medians})
     except (LabError, OSError) as error:
         parser.exit(2, f"{error}\n")
     print(markdown(rows))

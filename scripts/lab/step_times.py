@@ -9,7 +9,12 @@ import socket
 import time
 from importlib.machinery import SourceFileLoader
 from types import ModuleType
-from typing import Any
+from typing import TYPE_CHECKING
+
+if TYPE_CHECKING:
+    from torch import Tensor
+
+    from decent.run.loop import Loop
 
 STEP_S = 0.3  # for the forward and backward pass
 
@@ -20,21 +25,23 @@ def record_step(n_members: int) -> None:
         print(time.time(), n_members, file=file)
 
 
-def _pad_and_record(loop_class: Any) -> None:
+def _pad_and_record(loop_class: "type[Loop]") -> None:
     next_batch = loop_class.next_batch
     poll_signals = loop_class.poll_signals
     end_step = loop_class.end_step
+    compute_ends_s = 0.0
 
-    def begin(loop: Any) -> object:
-        loop.compute_ends_s = time.monotonic() + STEP_S
-        return next_batch(loop)
+    def begin(self: "Loop") -> "tuple[Tensor, Tensor]":
+        nonlocal compute_ends_s
+        compute_ends_s = time.monotonic() + STEP_S
+        return next_batch(self)
 
-    def pad(loop: Any) -> None:
-        time.sleep(max(0, loop.compute_ends_s - time.monotonic()))
-        poll_signals(loop)
+    def pad(self: "Loop") -> None:
+        time.sleep(max(0, compute_ends_s - time.monotonic()))
+        poll_signals(self)
 
-    def end(loop: Any, *args: object) -> None:
-        end_step(loop, *args)
+    def end(self: "Loop", loss: "Tensor", lr: float) -> None:
+        end_step(self, loss, lr)
         if "WORLD_SIZE" in os.environ:  # A newcomer's rehearsal has none.
             record_step(int(os.environ["WORLD_SIZE"]))
 

@@ -192,7 +192,9 @@ def _gather_machines(world: World, local_record: _Record) -> tuple[list[Member],
     node_of_rank = world.find_nodes()
     gpu = device_name(world.device) if world.device.type == "cuda" else ""
     introduction = (local_record.own_id, socket.gethostname(), listening_address(), gpu)
-    per_rank, records = zip(*world.all_gather((introduction, local_record if world.rank == 0 else None)), strict=True)
+    record_to_send = local_record if world.rank == 0 else None
+    gathered = world.all_gather((introduction, record_to_send))
+    per_rank, records = zip(*gathered, strict=True)
 
     machines = []
     for node in range(node_of_rank[-1] + 1):
