@@ -1,6 +1,6 @@
 """The worker of a paced race: train.py on a node whose speed does not depend on how many nodes share the CPUs.
 
-    python -m scripts.lab.paced SEQUENCE_MS UPDATE_MS CONFIG [KEY=VALUE ...] [--powersgd-rank=N]
+    python -m scripts.lab.paced SEQUENCE_MS UPDATE_MS CONFIG [KEY=VALUE ...] [--powersgd-rank=N] [--rival=NAME]
 
 All computation is real. A worker then sleeps until its forward and backward pass has taken SEQUENCE_MS per sequence,
 and its optimizer step UPDATE_MS. If it is late, its next sleeps are shorter. So one node alone is no faster than one
@@ -18,6 +18,7 @@ import sys
 import time
 from functools import partial
 from pathlib import Path
+from statistics import mean
 
 import torch
 from torch import Tensor
@@ -36,7 +37,11 @@ from decent.run.job import Run
 from decent.run.reporting.run_log import RunLog
 from model import total_loss
 from scripts.lab import powersgd
+from scripts.lab.foreign import ForeignBackend
+from scripts.lab.network import SENT_BYTES
 from scripts.lab.race_plan import LATENCY_SWITCH, PACED_RESULT, STARTUP_STEPS
+from scripts.lab.rivals import worker as rival_worker
+from scripts.lab.rivals.settings import take_settings
 from scripts.lab.trials import Result
 
 _VAL_SEQUENCES = 512  # The same for all variants, whatever their batch size.
@@ -51,6 +56,7 @@ class _Pacer:
         self._sequence_s = sequence_ms / 1000
         self._update_s = update_ms / 1000
         self._deadline_s = 0.0
+        self._sent_bytes: list[int] = []  # the NIC's counter after each step
 
         self.is_on = sequence_ms > 0
         self.step_ends_s: list[float] = []
@@ -73,6 +79,12 @@ class _Pacer:
             return steps_done * step_s
         return STARTUP_STEPS * step_s + self.step_ends_s[steps_done - 1] - self.step_ends_s[STARTUP_STEPS - 1]
 
+    def sent_mb(self) -> float:
+        """Return what this node has sent in all steps, with the first ones at the mean of the others."""
+        n_steps = len(self._sent_bytes)
+        step_bytes = (self._sent_bytes[-1] - self._sent_bytes[STARTUP_STEPS - 1]) / (n_steps - STARTUP_STEPS)
+        return n_steps * step_bytes / 1e6
+
     def _start(self, duration_s: float) -> None:
         self._deadline_s = time.perf_counter() + duration_s - self.debt_s
 
@@ -85,6 +97,7 @@ class _Pacer:
     def _end_step(self) -> None:
         self._pad()
         self.step_ends_s.append(time.perf_counter())
+        self._sent_bytes.append(int(SENT_BYTES.read_text()) if SENT_BYTES.exists() else 0)
         self.n_late_steps += self.debt_s > _TOLERANCE_S
 
 
@@ -97,16 +110,20 @@ class _Racer:
         self._snapshots: dict[int, Tensor] = {}  # this worker's parameters, by steps done
 
     def data_parallel(self, gpt: LanguageModel, cfg: Config, world: World, optimizer: Optimizer) -> Backend:
-        model = self._wrap(gpt, cfg, world, optimizer)
-        if self._pacer.is_on:
-            # Otherwise the scheduler often leaves three of four workers on one of two cores.
-            cpus = sorted(os.sched_getaffinity(0))
-            os.sched_setaffinity(0, {cpus[world.rank % len(cpus)]})
-            self._pacer.attach(gpt, optimizer)
+        if not self._pacer.is_on:
+            return self._wrap(gpt, cfg, world, optimizer)
 
-            # "auto" measures the link after the first update.
-            switch = Path(cfg.log_dir, cfg.log.run_name or "", LATENCY_SWITCH)
-            optimizer.register_step_pre_hook(lambda *_: switch.touch())
+        # The pacer's hooks come first. Otherwise a backend's wait in a hook of its own would count as computation.
+        self._pacer.attach(gpt, optimizer)
+        model = self._wrap(gpt, cfg, world, optimizer)
+
+        # Otherwise the scheduler often leaves three of four workers on one of two cores.
+        cpus = sorted(os.sched_getaffinity(0))
+        os.sched_setaffinity(0, {cpus[world.rank % len(cpus)]})
+
+        # "auto" measures the link after the first update.
+        switch = Path(cfg.log_dir, cfg.log.run_name or "", LATENCY_SWITCH)
+        optimizer.register_step_pre_hook(lambda *_: switch.touch())
         return model
 
     def evaluate(
@@ -117,46 +134,65 @@ class _Racer:
         if done < run.cfg.train.n_steps:
             return True
 
-        losses = self._losses(run, dataset, autocast)
+        snapshots = self._gather_snapshots(run)
+        losses = _losses_of_means(run, snapshots, dataset=dataset, autocast=autocast)
+        sent_mb = run.world.all_gather(self._pacer.sent_mb() if self._pacer.is_on else 0.0)
         n_late_steps, debts_s = zip(*run.world.all_gather((self._pacer.n_late_steps, self._pacer.debt_s)), strict=True)
         if run.world.rank != 0:
             return True
 
-        result = Result(val_loss=losses[done], n_steps=done)
+        result = Result(val_loss=losses[done], n_steps=done, consensus_distance=_distance(snapshots[done]))
+        if isinstance(model, ForeignBackend) and model.group_sizes:
+            result["n_rounds"] = len(model.group_sizes)
+            result["group_size"] = round(mean(model.group_sizes), 2)
         if self._pacer.is_on:
             train_time_s = self._pacer.elapsed_s(done)
             result["step_s"] = round(train_time_s / done, 5)
             result["missed"] = round(max(n_late_steps) / done, 4)
             result["overrun"] = round(max(debts_s) / train_time_s, 4)
+            result["sent_mb"] = round(mean(sent_mb), 2)
             result["chosen"] = _chosen(run.cfg, model)
             result["curve"] = [(round(self._pacer.elapsed_s(step) / 60, 4), loss) for step, loss in losses.items()]
         (run.directory / PACED_RESULT).write_text(json.dumps(result))
         return True
 
-    @torch.no_grad()
-    def _losses(self, run: Run, dataset: WindowDataset, autocast: Autocast) -> dict[int, float]:
-        """Return the validation loss of the workers' mean at each snapshot. A collective."""
-        world = run.world
-
+    def _gather_snapshots(self, run: Run) -> dict[int, Tensor]:
+        """Return all workers' parameters by steps done, each of shape (workers, parameters). A collective."""
         # The snapshots go through files, because the emulated link would take longer for them than for the race.
-        torch.save(self._snapshots, run.directory / f"snapshots-{world.rank}.pt")
-        world.barrier()
+        torch.save(self._snapshots, run.directory / f"snapshots-{run.world.rank}.pt")
+        run.world.barrier()
         (run.directory / LATENCY_SWITCH).unlink(missing_ok=True)
+
         per_rank = [torch.load(path, weights_only=True) for path in sorted(run.directory.glob("snapshots-*.pt"))]
+        return {step: torch.stack([snapshots[step] for snapshots in per_rank]) for step in self._snapshots}
 
-        gpt = build_model(run.cfg.model, run.cfg.train.context_length).eval()
-        totals = []
-        for step in self._snapshots:
-            vector_to_parameters(torch.stack([snapshots[step] for snapshots in per_rank]).mean(0), gpt.parameters())
-            batches = dataset.evaluation(
-                "val", _VAL_SEQUENCES, _EVAL_BATCH_SIZE, rank=world.rank, world_size=world.world_size
-            )
-            with autocast:
-                totals.append(total_loss(gpt, batches))
 
-        loss_sums, n_tokens = world.sum(torch.stack(totals)).T
-        losses = (loss_sums / n_tokens).nan_to_num(nan=math.inf, posinf=math.inf)
-        return {step: round(loss, 5) for step, loss in zip(self._snapshots, losses.tolist(), strict=True)}
+@torch.no_grad()
+def _losses_of_means(
+    run: Run, snapshots: dict[int, Tensor], *, dataset: WindowDataset, autocast: Autocast
+) -> dict[int, float]:
+    """Return the validation loss of the workers' mean at each snapshot. A collective."""
+    world = run.world
+    gpt = build_model(run.cfg.model, run.cfg.train.context_length).eval()
+
+    totals = []
+    for parameters in snapshots.values():
+        vector_to_parameters(parameters.mean(0), gpt.parameters())
+        batches = dataset.evaluation(
+            "val", _VAL_SEQUENCES, _EVAL_BATCH_SIZE, rank=world.rank, world_size=world.world_size
+        )
+        with autocast:
+            totals.append(total_loss(gpt, batches))
+
+    loss_sums, n_tokens = world.sum(torch.stack(totals)).T
+    losses = (loss_sums / n_tokens).nan_to_num(nan=math.inf, posinf=math.inf)
+    return {step: round(loss, 5) for step, loss in zip(snapshots, losses.tolist(), strict=True)}
+
+
+def _distance(parameters: Tensor) -> float:
+    """Return the consensus distance: the root mean square distance of the workers' parameters from their mean."""
+    squared_distances = (parameters - parameters.mean(0)).square().sum(1)
+    return round(squared_distances.mean().sqrt().item(), 4)
 
 
 def _chosen(cfg: Config, model: Backend) -> str:
@@ -179,7 +215,13 @@ def main() -> int:
     if approximation_rank:
         wrap = partial(powersgd.data_parallel, approximation_rank=approximation_rank)
 
+    settings = take_settings()
+    if settings.rival:
+        wrap = partial(rival_worker.data_parallel, settings=settings)
+
     racer = _Racer(_Pacer(sequence_ms, update_ms), wrap)
+    if settings.rival:
+        rival_worker.race(racer.data_parallel, racer.evaluate)
     return train.main(wrap=racer.data_parallel, evaluate=racer.evaluate)
 
 

@@ -1,6 +1,7 @@
 """Measure for how long the other machines of a run stand still when one joins, is killed, or loses its link.
 
     python -m scripts.lab.pauses gossip streaming --repeats 3
+    bash scripts/rivals.sh pauses torchft hivemind --repeats 3
 
 Four emulated nodes train the quick start's model on links of 5 Mbit/s, with a round trip of 60 ms and a silence limit
 of 10 s. A sleep fills each step up to 0.3 s. Three nodes start, and between stretches of steady training:
@@ -20,7 +21,7 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import ExitStack
 from itertools import pairwise
 from pathlib import Path
@@ -32,12 +33,11 @@ import numpy as np
 
 from scripts.common.markdown_table import markdown
 from scripts.lab import step_times
-from scripts.lab.network import Lab, LabError, build_lab, node_environment, positive
+from scripts.lab.network import Lab, LabError, address_of, build_lab, node_environment, positive
 from scripts.lab.step_times import STEP_S
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIG = ROOT / "config/quickstart.toml"
-FIRST_ADDRESS = "10.88.0.11"  # of node0, which starts first and is never taken out
 
 RATE = "5mbit"
 ROUND_TRIP_MS = 60
@@ -58,20 +58,15 @@ _SETTLE_LIMIT_S = 600
 
 
 class System(NamedTuple):
-    """A way to train on the nodes. After every step, each worker does what step_times.record_step() does.
+    """A way to run train.py on the nodes. node0 starts first, and is never taken out.
 
     Attributes:
-        command: returns the command line of a node, given its number and its working directory. That holds the
-            dataset, in bin/.
+        command: returns the command line of a node, given its number. The working directory has the dataset in bin/.
         n_settled_steps: how many steps all members make together before the next event.
-        environment: variables that the commands need.
-        runs_join: whether the workers are those of `decent join`, whose steps are padded and recorded from outside.
     """
 
-    command: Callable[[int, Path], list[str]]
+    command: Callable[[int], list[str]]
     n_settled_steps: int = 40
-    environment: Mapping[str, str] = {}
-    runs_join: bool = False
 
 
 class Step(NamedTuple):
@@ -80,12 +75,20 @@ class Step(NamedTuple):
 
 
 def _under_join(*overrides: str, n_settled_steps: int = 40) -> System:
-    def command(node: int, _: Path) -> list[str]:
+    def command(node: int) -> list[str]:
         settings = [str(CONFIG), *SETTINGS, *overrides] if node == 0 else []
         paths = ["data_dir=bin", f"log_dir=disk{node}"]
-        return [sys.executable, str(ROOT / "scripts/join.py"), FIRST_ADDRESS, *settings, *paths]
+        return [sys.executable, str(ROOT / "scripts/join.py"), address_of(0), *settings, *paths]
 
-    return System(command, n_settled_steps, runs_join=True)
+    return System(command, n_settled_steps)
+
+
+def _with_rival(*options: str) -> System:
+    def command(node: int) -> list[str]:
+        local = ["train.global_batch_size=1", "data_dir=bin", "log_dir=disk", f"log.run_name=node{node}"]
+        return [sys.executable, "-m", "scripts.lab.rivals.worker", str(CONFIG), *SETTINGS, *local, *options]
+
+    return System(command)
 
 
 SYSTEMS = {
@@ -93,6 +96,9 @@ SYSTEMS = {
     "streaming": _under_join("train.backend=diloco", "train.streaming=true"),
     "gossip-compiled": _under_join("train.compile=true", n_settled_steps=80),  # Its spares take longer to get ready.
     "gossip-in-succession": _under_join(n_settled_steps=2),  # No spare is ready for the kill.
+    "torchft": _with_rival("--rival=torchft"),
+    "torchft-without-momentum": _with_rival("--rival=torchft", "--outer-momentum=0"),  # A newcomer downloads less.
+    "hivemind": _with_rival("--rival=hivemind"),
 }
 
 
@@ -172,14 +178,11 @@ class _Nodes:
         # Killed commands leave their temporary files behind. The compiler's cache is here too, and so starts empty.
         temporary = directory / "tmp"
         temporary.mkdir()
-        self._environment = node_environment() | {"TMPDIR": str(temporary), **system.environment}
-
-        if system.runs_join:
-            shutil.copyfile(step_times.__file__, temporary / "sitecustomize.py")
-            self._environment["PYTHONPATH"] = str(temporary)
+        shutil.copyfile(step_times.__file__, temporary / "sitecustomize.py")
+        self._environment = node_environment() | {"TMPDIR": str(temporary), "PYTHONPATH": f"{temporary}:{ROOT}"}
 
     def start(self, node: int) -> None:
-        arguments = self._system.command(node, self._directory)
+        arguments = self._system.command(node)
         command = self._lab.command(*arguments, node=f"node{node}", cwd=self._directory)
         with open(self._output_of(node), "a") as output:
             self._running[node] = subprocess.Popen(

@@ -3,7 +3,7 @@
 Nothing here trains. Each variant goes through three stages, whose runs are a pure function of the results so far:
 
 1. A probe on the emulated network measures its step time, and so the number of steps that fit into the race.
-2. It is tuned on that many steps, without a network and a clock: first its `choices`, then the learning rate, then the
+2. It is tuned on that many steps, by default without a network: first its `choices`, then the learning rate, then the
    warmup. All choices are tried, at the middle learning rate and the first warmup. The other two searches move to
    the better neighbor in their list until none is better. With `tune_each_choice`, every choice gets these two searches
    of its own, and the choices are compared at their best points.
@@ -15,7 +15,7 @@ scripts/lab/paced.py is the program of all these runs.
 import math
 from collections.abc import Iterator
 from statistics import mean, stdev
-from typing import Annotated, NamedTuple
+from typing import Annotated, Literal, NamedTuple
 
 from pydantic import Field
 
@@ -55,6 +55,11 @@ class Entrant(Section):
     tune_each_choice: bool = False  # for choices whose best learning rates differ, such as optimizers
     lr: Positive | Annotated[list[Positive], Field(min_length=1)] | None = None  # replaces the race's list
     warmup: Positive | None = None  # replaces the race's list
+    # Where it is tuned: in local processes, on emulated nodes without limits, or on the race's links and at its pace.
+    tuned_on: Literal["loopback", "nodes", "links"] = "loopback"
+    # For a variant that needs more CPU time than the pace leaves: its nodes, its links and its clock are this many
+    # times slower. The table converts its times back.
+    slowdown: Positive = 1.0
 
     def _find_conflicts(self) -> Iterator[str]:
         if self.tuning_steps is not None and len(self.tuning_steps) != len(self.choices):
@@ -72,6 +77,7 @@ class PacedRace(Section):
     # If false, all times come from the probes, and the reported runs need neither the network nor an idle machine.
     timed: bool = True
     set: str = ""  # configuration overrides for all variants
+    shows_traffic: bool = False  # whether the table has a column for it
     picture: str | None = None  # path of the plot, relative to the plan
     lr: Annotated[list[Positive], Field(min_length=1)]
     warmup: Annotated[list[Annotated[float, Field(gt=0, lt=1)]], Field(min_length=1)]  # fractions of the steps
@@ -146,14 +152,17 @@ class PacedRace(Section):
         losses = [run["val_loss"] for run in runs]
         spread = f" ({stdev(losses):.3f})" if len(losses) > 1 else ""
         n_steps = runs[0].get("n_steps", 0)
-        step_s = mean(run.get("step_s", math.nan) for run in timed_runs)
+        step_s = mean(run.get("step_s", math.nan) for run in timed_runs) / arm.slowdown
         chosen = [run.get("chosen", "") for run in timed_runs]
+        sent_mb = mean(run.get("sent_mb", math.nan) for run in runs)
+        traffic = {"MB sent/node": f"{sent_mb:.1f}"} if self.shows_traffic else {}
         return {
             "variant": arm.name,
             "loss (sd)" if spread else "loss": f"{mean(losses):.3f}{spread}",
             "steps": str(n_steps),
             "ms/step": f"{1000 * step_s:.0f}",
             "seconds": f"{n_steps * step_s:.1f}",
+            **traffic,
             "learning rate": f"{self._lrs(arm)[best.lr]:g}",
             "warmup": f"{self._warmups(arm)[best.warmup]:.0%}",
             "other settings": _describe([arm.choices[best.choice], *chosen]),
@@ -205,7 +214,8 @@ class PacedRace(Section):
     def _full_run(self, arm: Entrant, point: _Point, results: Results, *, seed: int, timed: bool) -> Trial:
         """Return a run with as many steps as fit into the race."""
         probe = results[self.probes(arm)[point.choice]]
-        n_steps = max(STARTUP_STEPS + 1, round(60 * Race.parse(self.race).minutes / probe.get("step_s", math.nan)))
+        step_s = probe.get("step_s", math.nan) / arm.slowdown
+        n_steps = max(STARTUP_STEPS + 1, round(60 * Race.parse(self.race).minutes / step_s))
         if arm.tuning_steps and seed == self.tuning_seed:
             n_steps = arm.tuning_steps[point.choice]
         warmup_steps = min(n_steps - 1, math.ceil(n_steps * self._warmups(arm)[point.warmup]))
@@ -227,11 +237,16 @@ class PacedRace(Section):
         # By default, only the end of a run is evaluated and saved.
         overrides = sort_keys(f"log.eval_interval=1000000 log.checkpoint_interval=1000000 {self.set} {arm.set} {keys}")
         workers = arm.workers or self.workers
-        if not timed:
-            return Trial(workers, overrides, program=f"{PACED_PROGRAM} 0 0")
+        unlimited = f"unlimited {Race.parse(self.race).minutes:g}"
+        if not timed and arm.tuned_on != "links":
+            race = unlimited if arm.tuned_on == "nodes" else ""
+            return Trial(workers, overrides, program=f"{PACED_PROGRAM} 0 0", race=race)
 
-        race = f"unlimited {Race.parse(self.race).minutes:g}" if arm.unlimited else self.race
-        return Trial(workers, overrides, program=f"{PACED_PROGRAM} {self.sequence_ms:g} {self.update_ms:g}", race=race)
+        race = unlimited if arm.unlimited else self.race
+        if arm.slowdown != 1:  # Results files identify a race by the plan's own spelling.
+            race = str(Race.parse(race).slowed(arm.slowdown))
+        pace = f"{self.sequence_ms * arm.slowdown:g} {self.update_ms * arm.slowdown:g}"
+        return Trial(workers, overrides, program=f"{PACED_PROGRAM} {pace}", race=race)
 
     def _lrs(self, arm: Entrant) -> list[float]:
         if isinstance(arm.lr, list):

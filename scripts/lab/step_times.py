@@ -42,7 +42,7 @@ def _pad_and_record(loop_class: "type[Loop]") -> None:
 
     def end(self: "Loop", loss: "Tensor", lr: float) -> None:
         end_step(self, loss, lr)
-        if "WORLD_SIZE" in os.environ:  # A newcomer's rehearsal has none.
+        if "WORLD_SIZE" in os.environ:  # A newcomer's rehearsal has none, and a rival records its own members.
             record_step(int(os.environ["WORLD_SIZE"]))
 
     loop_class.next_batch = begin

@@ -31,6 +31,18 @@ class Race(NamedTuple):
         bandwidth, minutes, *latency = text.split()
         return cls(bandwidth, float(minutes), float(latency[0].removesuffix("ms")) if latency else None)
 
+    def __str__(self) -> str:
+        latency = "" if self.latency_ms is None else f" {self.latency_ms:g}ms"
+        return f"{self.bandwidth} {self.minutes:g}{latency}"
+
+    def slowed(self, factor: float) -> Self:
+        """Return the conditions in which everything takes `factor` times as long."""
+        return self._replace(
+            bandwidth=re.sub(r"[\d.]+", lambda number: f"{float(number[0]) / factor:g}", self.bandwidth),
+            minutes=self.minutes * factor,
+            latency_ms=None if self.latency_ms is None else self.latency_ms * factor,
+        )
+
 
 class Result(TypedDict):
     """The outcome of a trial. A line of a results file holds these keys and the fields of the Trial."""
@@ -47,6 +59,9 @@ class Result(TypedDict):
     missed: NotRequired[float]  # the fraction of steps that a worker ended behind its pace, for the worst worker
     overrun: NotRequired[float]  # how far it was behind after the last step, as a fraction of the training time
     chosen: NotRequired[str]  # overrides with the last values of the keys that are "auto"
+    sent_mb: NotRequired[float]  # through a node's NIC during training, as the mean over the nodes
+    n_rounds: NotRequired[int]  # how often rank 0 of a rival has averaged, or tried to
+    group_size: NotRequired[float]  # the mean number of workers in those rounds; one that failed counts as 1
 
 
 Results = dict[Trial, Result]

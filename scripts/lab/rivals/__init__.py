@@ -1,0 +1,8 @@
+"""torchft and hivemind as backends of train.py, for the race and the pauses of docs/results/rivals.md.
+
+settings.py           which rival, and its tunable options
+worker.py             what a process of train.py does differently beside a rival
+torchft_backend.py    the adapters; only they import the rivals
+hivemind_backend.py
+race.py               the command behind `bash scripts/rivals.sh race`
+"""

@@ -1,0 +1,38 @@
+"""The options with which a benchmark selects and tunes a rival, such as `--rival=torchft --delay=3`."""
+
+import argparse
+import sys
+from typing import NamedTuple
+
+RIVALS = ("torchft", "hivemind")
+
+
+class Settings(NamedTuple):
+    rival: str = ""
+    timeout_s: float = 10.0  # after which a silent peer counts as lost; our own runs in pauses.py have the same
+
+    # torchft
+    fragments: int = 3
+    interval: int = 4  # steps from one fragment's outer step to that of the next
+    delay: int = 3  # steps for which a fragment is in flight
+    local_share: float = 0.0  # weight of a worker's own parameters when it merges the global ones
+    outer_lr: float = 1.1
+    outer_momentum: float = 0.3
+
+    # hivemind
+    bits: int = 8  # or 16
+    group_size: int = 4
+    matchmaking_s: float = 2.0  # how long a group that is not full waits for more peers
+
+
+def take_settings() -> Settings:
+    """Return the settings on the command line, and leave the other arguments to train.py."""
+    parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+    choices = {"rival": RIVALS, "bits": (8, 16)}
+    for name, default in Settings()._asdict().items():
+        option = f"--{name.replace('_', '-')}"
+        parser.add_argument(option, type=type(default), default=default, choices=choices.get(name))
+
+    args, other_arguments = parser.parse_known_args()
+    sys.argv[1:] = other_arguments
+    return Settings(**vars(args))
