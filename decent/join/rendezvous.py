@@ -42,7 +42,7 @@ from decent.ranks.waiting import as_network_error, start_daemon
 
 RUN_ID = "decent-join"
 BEAT_S: float = 1
-POLL_S = 0.1  # between two reads of the store while nobody trains
+POLL_S = 0.02  # between two reads of the store while nobody trains
 MEMBER_POLL_S = 1  # the same for the other machines while their workers run, whose links have better things to carry
 
 LATE_LIMIT_S: float = 360  # for a machine that is alive, but does not ask for a place. Saving may take five minutes.
@@ -395,7 +395,7 @@ class Rounds(RendezvousHandler):
         peers = {(ends.peer_address, ends.peer_port) for ends in connections}
 
         with as_network_error():
-            entries = self._store.get(_IDS_KEY).decode().split()
+            entries = self._read(_IDS_KEY).decode().split()
             ids = list(dict.fromkeys(entries))
             values = self._store.multi_get([f"presence/{id_}" for id_ in ids])
         now_s = time.monotonic()
@@ -413,9 +413,13 @@ class Rounds(RendezvousHandler):
         """Return the current round's machines as _look() has last seen them."""
         return [self._sightings[id_] for id_ in self._round.ids if id_ in self._sightings]
 
+    def _read(self, key: str) -> bytes:
+        """Return the value of a key that exists. get() would take a second round trip, to wait for the key."""
+        return self._store.compare_set(key, "", "")
+
     def _read_round(self) -> Round:
         with as_network_error():
-            self._adopt(Round.model_validate_json(self._store.get(_ROUND_KEY)))
+            self._adopt(Round.model_validate_json(self._read(_ROUND_KEY)))
         self._polled_s = time.monotonic()
         return self._round
 
