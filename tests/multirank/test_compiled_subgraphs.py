@@ -12,6 +12,8 @@ from decent.replica.flat import flatten_parameters
 from model import GPT
 from tests.multirank.workers import run_workers
 
+pytestmark = pytest.mark.extended
+
 
 def count_subgraphs(*, is_flat):
     """Return their number for four layers of GPT-2, whose embedding is the largest parameter by far."""

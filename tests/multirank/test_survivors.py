@@ -77,6 +77,7 @@ def continue_from(directory, suffixes):
             assert are_equal(model.in_flight()["outer"][0]), name
 
 
+@pytest.mark.extended
 @pytest.mark.fault
 def test_survivors_save_and_continue_from_different_steps(launcher, tmp_path):
     launcher.run(str(tmp_path), n=3, train_py=Path(__file__), code=0)

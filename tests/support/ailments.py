@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import torch
 
+from decent.models import llama, sampling
 from decent.ranks.keepalive import Closed, Links
 from decent.run import pacer
 from decent.run.hardware import load_balance
@@ -91,3 +92,8 @@ def hear_nothing_from(rank):
 def name_hosts():
     """Give every rank a host name of its own."""
     socket.gethostname = lambda: f"host{os.environ['RANK']}"
+
+
+def run_another_llama():
+    """Make this rank's llama.py seem to have been loaded from another source."""
+    llama.__loader__.path = sampling.__file__

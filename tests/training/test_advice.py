@@ -1,6 +1,5 @@
 """The advice in a run's closing lines. Each test follows it as printed, and checks that it does what it says."""
 
-import inspect
 import pickle
 import shlex
 import shutil
@@ -11,9 +10,11 @@ import pytest
 import torch
 
 from scripts import sample
-from tests.support.faults import at_call, send_signal
+from tests.support.faults import as_source, at_call, send_signal
 from tests.support.launcher import VOCAB_SIZE, write_corpus
 from tests.unit.data.commands import run_main as prepare
+
+pytestmark = pytest.mark.extended
 
 LONG = ("train.n_steps=40", "log.eval_interval=2")
 SEEN = "WARNING] The model may have seen the validation text"
@@ -96,11 +97,6 @@ def split_anew(corpus):
     train[:100].tofile(corpus / "val.bin")
 
 
-def as_source(fault, *arguments):
-    """Return the code that calls a function in a worker. The function must do its own imports."""
-    return f"{inspect.getsource(fault)}\n{fault.__name__}(*{arguments!r})\n"
-
-
 # --- Going on ---
 
 
@@ -159,7 +155,7 @@ def test_lower_rate_after_overfitting_trains_a_new_run(train, overfitting):
 
 def test_run_that_has_not_improved_its_model_is_tried_again_with_more_evaluations(train, other_corpus, overfitting):
     base = train(f"data_dir={other_corpus}", *LONG)
-    tuned = train(*overfitting, f"init_from={base.dir}", "train.n_steps=4")
+    tuned = train(*overfitting, f"init_from={base.dir}", "train.n_steps=4", "train.lr_schedule.lr=1")
     assert tuned.best["step"] == 0
 
     again = tuned.follow("To try a lower learning rate")

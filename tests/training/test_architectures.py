@@ -8,8 +8,9 @@ from transformers import AutoModelForCausalLM
 
 from decent.run.checkpoint.pretrained import read_model
 from scripts import export_hf
+from tests.support.ailments import on_ranks, run_another_llama
 from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
-from tests.support.launcher import CONFIG, ROOT, assert_refused, timeless
+from tests.support.launcher import CONFIG, assert_refused, timeless
 from tests.support.models import save_llama
 from tests.support.samples import FILES, write_corpus
 from tests.training.test_compatibility import run_copies
@@ -68,12 +69,7 @@ def test_fine_tuned_llama_has_the_originals_sizes_and_positions(launcher, tmp_pa
 
 
 def test_ranks_compare_the_source_of_llama(launcher):
-    changes_llama = f"""
-import os, decent.models.llama as llama
-if os.environ["RANK"] == "1":
-    llama.__loader__.path = {str(ROOT / "decent/models/sampling.py")!r}
-"""
-    run = launcher.run(n=2, nodes=2, first=changes_llama, code=2)
+    run = launcher.run(n=2, nodes=2, first=on_ranks([1], run_another_llama), code=2)
     assert "source" in "".join(run.errors)
 
 

@@ -19,7 +19,7 @@ from tests.support.faults import at_call, send_signal
 from tests.support.friends import KEYS_BY_SCORED_MODEL, SETTINGS, Friends
 from tests.support.launcher import write_corpus
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.extended, pytest.mark.linux]
 
 
 def list_names(run_dir):

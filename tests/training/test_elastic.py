@@ -29,6 +29,7 @@ EVAL_INTERVAL = 20  # steps between two evaluations
 WORKER_COUNT = r"(?s); (\d+) workers(?:(?!Backend:).)*?Global batch"
 
 
+@pytest.mark.extended
 @pytest.mark.fault
 @pytest.mark.timeout(300)
 def test_torchrun_does_not_restart_after_invalid_input(launcher, tmp_path):

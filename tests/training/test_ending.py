@@ -68,6 +68,7 @@ def test_loss_that_has_risen_and_an_untrained_best_model_get_a_warning(launcher,
     assert f"{tuned.dir.name}/checkpoint" in warning
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("n", [1, 2])
 def test_early_stopping_holds_across_a_resume_until_it_is_turned_off(launcher, overfitting, tmp_path, n):
     whole = timeless(launcher.compare_with(overfitting, *LONG, n=n))

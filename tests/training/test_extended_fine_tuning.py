@@ -24,6 +24,8 @@ from tests.multirank.test_extensions import assert_exports_completely
 from tests.support.launcher import CONTEXT_LENGTH, ROOT
 from tests.training.test_compatibility import run_copies
 
+pytestmark = pytest.mark.extended
+
 N_POSITIONS = 40
 VOCAB_SIZE = 4096  # An export needs a tokenizer, and this is the size of GPT-2's truncated one.
 

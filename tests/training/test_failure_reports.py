@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.ailments import hear_nothing_from, on_ranks
 from tests.support.checkpoints import SAVING, run_in
-from tests.support.faults import CRASH, at_call, is_rank
+from tests.support.faults import CRASH, as_source, at_call, is_rank
 
 pytestmark = pytest.mark.fault
 
@@ -33,19 +33,20 @@ def test_rank_in_a_direct_collective_is_not_blamed_for_another_ranks_bug(launche
         assert errors.endswith("PeerError: rank 2 failed: a bug\n")
 
 
-BARRIER_WITHOUT_RANK_2 = """
-import time
-from decent import World
+def barrier_without_rank_2():
+    import time
 
-world = World.from_env()
-with world.connected(timeout_s=60):
-    time.sleep(2 * (world.rank == 2))
-    world.barrier()
-"""
+    from decent import World
+
+    world = World.from_env()
+    with world.connected(timeout_s=60):
+        if world.rank == 2:
+            time.sleep(2)
+        world.barrier()
 
 
 def test_survivor_learns_of_a_silent_node_from_the_one_that_notices_it_first(launcher, tmp_path):
-    (tmp_path / "own.py").write_text(BARRIER_WITHOUT_RANK_2)
+    (tmp_path / "own.py").write_text(as_source(barrier_without_rank_2))
     run = launcher.run(n=3, train_py=tmp_path / "own.py", first=on_ranks([1], hear_nothing_from, rank=2), code=1)
     assert "PeerError: lost rank 2 (node silent" in run.errors[0]
 

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.checkpoints import run_on_disks, steps_saved
 
-pytestmark = pytest.mark.fault
+pytestmark = [pytest.mark.extended, pytest.mark.fault]
 
 EVERY_THIRD_STEP = ("log.checkpoint_interval=3", "log.keep_checkpoints=3")
 

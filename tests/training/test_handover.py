@@ -15,7 +15,7 @@ from tests.support.friends import Friends
 from tests.support.launcher import ROOT
 from tests.support.samples import FILES, write_corpus
 
-pytestmark = [pytest.mark.fault, pytest.mark.linux]
+pytestmark = [pytest.mark.extended, pytest.mark.fault, pytest.mark.linux]
 
 
 @pytest.fixture(scope="module")

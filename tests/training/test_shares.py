@@ -15,6 +15,8 @@ from tests.support.checkpoints import rewind, run_in, saved_states
 from tests.support.launcher import STILL, timeless
 from tests.support.run_dirs import WORLD
 
+pytestmark = pytest.mark.extended
+
 SLOW_RANK_1 = """
 import os, time, model
 def forward(self, idx, targets=None, usual=model.GPT.forward):

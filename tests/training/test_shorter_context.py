@@ -16,6 +16,8 @@ from tests.support.samples import FILES
 from tests.training.test_compatibility import run_copies
 from tests.training.test_handover import Friends
 
+pytestmark = pytest.mark.extended
+
 N_POSITIONS = 40
 
 

@@ -112,6 +112,7 @@ KINDS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("kind", KINDS)
 def test_text_round_trips_with_every_tokenizer(kind, tmp_path, capsys, monkeypatch):
     model, hf, corpus = (tmp_path / name for name in ("model", "hf", "corpus"))
@@ -234,6 +235,7 @@ def test_malicious_or_invalid_meta_pkl_is_ignored(tmp_path, monkeypatch, meta):
     assert [path.name for path in tmp_path.iterdir()] == ["meta.pkl"]
 
 
+@pytest.mark.extended
 @given(st.sets(st.text(st.characters(codec="utf-8"), min_size=1), min_size=1), st.data())
 def test_any_text_of_known_tokens_is_written_back(tokens, data):
     letters = {c for token in tokens for c in token}

@@ -16,7 +16,7 @@ from tests.support.faults import at_call, fill_disk, is_rank, send_signal
 from tests.support.friends import KEYS_BY_SCORED_MODEL, SLOW_LINK, Friends, disk
 from tests.support.samples import FILES, write_corpus
 
-pytestmark = [pytest.mark.fault, pytest.mark.linux]
+pytestmark = [pytest.mark.extended, pytest.mark.fault, pytest.mark.linux]
 
 # The last evaluation comes out worst, so that an earlier one is the best.
 SPOIL_THE_MEAN = """

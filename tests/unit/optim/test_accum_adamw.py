@@ -39,7 +39,7 @@ def reset_kernel_cache(monkeypatch):
     monkeypatch.setattr(accum_adamw, "_compile", functools.cache(accum_adamw._compile.__wrapped__))
 
 
-@pytest.fixture(params=[True, False], ids=["compiled", "eager"])
+@pytest.fixture(params=[pytest.param(True, marks=pytest.mark.extended), False], ids=["compiled", "eager"])
 def compile(request, monkeypatch):
     """Return whether to compile, and lower the thresholds so that small tensors are compiled or chunked too."""
     monkeypatch.setattr(accum_adamw, "SMALL_NUMEL", 1)
