@@ -22,7 +22,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -145,7 +145,7 @@ def measure(system: System, *, keep: Path | None = None) -> dict[str, float]:
         _write_dataset(directory / "bin")
 
         lab = stack.enter_context(build_lab([RATE] * 4, ROUND_TRIP_MS, rootless=os.geteuid() != 0))
-        nodes = _Nodes(lab, system, directory)
+        nodes = stack.enter_context(closing(_Nodes(lab, system, directory)))
 
         for node in range(3):
             nodes.start(node)
@@ -167,7 +167,7 @@ def sum_pauses(steps: Sequence[Step], since_s: float) -> float:
 
 
 class _Nodes:
-    """The commands on the nodes of a lab. They end with the lab."""
+    """The commands on the nodes of a lab."""
 
     def __init__(self, lab: Lab, system: System, directory: Path) -> None:
         self._lab = lab
@@ -201,6 +201,10 @@ class _Nodes:
     def cut(self, node: int) -> None:
         self._lab.run("ip", "link", "set", f"node{node}", "nomaster")
         self.kill(node)  # Nobody can see that any more, and it frees the CPUs.
+
+    def close(self) -> None:
+        for node in list(self._running):
+            self.kill(node)
 
     def read_steps(self, node: int) -> list[Step]:
         path = self._directory / f"node{node}.steps"

@@ -38,7 +38,8 @@ def read_usage(machine):
 @pytest.mark.timeout(1800)
 def test_twenty_restarts_leave_no_process_behind_and_do_not_grow_the_command(launcher, tmp_path):
     commands = Commands(launcher)
-    with stopping(*(Machine(launcher, tmp_path / name) for name in ("first", "second"))) as machines:
+    step_s = 0.5  # A killed worker's last checkpoint must be at most ten steps old to be of use.
+    with stopping(*(Machine(launcher, tmp_path / name, step_s=step_s) for name in ("first", "second"))) as machines:
         first, second = machines
         second.start(commands.follow)
         first.start(commands.lead)
