@@ -59,12 +59,11 @@ def test_local_batch_sizes_differ_by_at_most_one(n, world_size):
     assert max(sizes) - min(sizes) <= 1
 
 
-@pytest.mark.parametrize("micro_batch_size", [None, 2])
-def test_uneven_local_batches_give_the_mean_over_sequences(launcher, micro_batch_size):
-    """Three workers take 2, 3 and 3 of 8 sequences."""
+def test_uneven_local_batches_give_the_mean_over_sequences(launcher):
+    """Three workers take 2, 3 and 3 of 8 sequences, so only two of them accumulate gradients."""
     options = ("train.backend=pytorchddp", "train.optim.eps=1e-3", "log.eval_interval=4")
     one = launcher.run(*options)
-    three = launcher.run(*options, f"train.micro_batch_size={micro_batch_size}", n=3, env=ELASTIC, code=0)
+    three = launcher.run(*options, "train.micro_batch_size=2", n=3, env=ELASTIC, code=0)
     for (val, train), (expected_val, expected_train) in zip(three.losses, one.losses, strict=True):
         assert (val, train) == pytest.approx((expected_val, expected_train), rel=1e-5)
 

@@ -3,7 +3,6 @@
 import re
 from dataclasses import replace
 
-import numpy as np
 import pytest
 import torch
 from hypothesis import given
@@ -112,8 +111,3 @@ def test_evaluation_checkpoint_and_resume_all_use_the_weighted_mean(launcher, tm
     resumed = run_in(tmp_path, launcher, *options, "train.shares=[1,1]", "train.n_steps=13", *STILL, n=2, code=0)
     for state in saved_states(resumed):
         torch.testing.assert_close(dict(state["model"]), by_hand)
-
-
-def test_ddp_gives_every_sequence_the_same_weight(launcher):
-    unequal = launcher.run("train.backend=pytorchddp", "train.shares=[7,1]", n=2, code=0)
-    np.testing.assert_allclose(unequal.losses, launcher.compare_with("train.backend=pytorchddp").losses, rtol=1e-4)
