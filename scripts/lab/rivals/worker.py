@@ -59,6 +59,7 @@ def race(wrap: train.Wrap, evaluate: train.Evaluate) -> NoReturn:
 
 def main() -> int:
     settings = take_settings()
+    os.environ["GLOO_SOCKET_IFNAME"] = "eth0"  # A world of one would confine gloo to loopback, and torchft with it.
 
     def wrap(gpt: LanguageModel, cfg: Config, world: World, optimizer: Optimizer) -> ForeignBackend:
         model = data_parallel(gpt, cfg, world, optimizer, settings=settings)
