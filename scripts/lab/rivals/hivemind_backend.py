@@ -54,6 +54,7 @@ class HivemindAverager(ForeignBackend):
             state_compression=Float16Compression(),
             part_size_bytes=_PART_BYTES,
             target_group_size=settings.group_size,
+            initial_group_bits=_initial_group_bits(settings.group_size),
             min_matchmaking_time=settings.matchmaking_s,
             request_timeout=0.75 * settings.matchmaking_s,
             next_chunk_timeout=settings.timeout_s / 2,
@@ -78,6 +79,12 @@ class HivemindAverager(ForeignBackend):
             self._has_averaged.touch()
 
         self._round = self._averager.step(self._update_lock, wait=False, timeout=self._timeout_s)
+
+
+def _initial_group_bits(group_size: int) -> str:
+    """Return this node's first group among four nodes. Without such a key, the same pairs would form in every round."""
+    node = int(socket.gethostname().removeprefix("node"))
+    return str(node % 2) if group_size == 2 else ""
 
 
 def _connect(address_file: Path) -> "hivemind.DHT":
