@@ -83,10 +83,10 @@ def _under_join(*overrides: str, n_settled_steps: int = 40) -> System:
     return System(command, n_settled_steps)
 
 
-def _with_rival(*options: str) -> System:
+def _with_rival(name: str) -> System:
     def command(node: int) -> list[str]:
         local = ["train.global_batch_size=1", "data_dir=bin", "log_dir=disk", f"log.run_name=node{node}"]
-        return [sys.executable, "-m", "scripts.lab.rivals.worker", str(CONFIG), *SETTINGS, *local, *options]
+        return [sys.executable, "-m", "scripts.lab.rivals.worker", str(CONFIG), *SETTINGS, *local, f"--rival={name}"]
 
     return System(command)
 
@@ -96,9 +96,8 @@ SYSTEMS = {
     "streaming": _under_join("train.backend=diloco", "train.streaming=true"),
     "gossip-compiled": _under_join("train.compile=true", n_settled_steps=80),  # Its spares take longer to get ready.
     "gossip-in-succession": _under_join(n_settled_steps=2),  # No spare is ready for the kill.
-    "torchft": _with_rival("--rival=torchft"),
-    "torchft-without-momentum": _with_rival("--rival=torchft", "--outer-momentum=0"),  # A newcomer downloads less.
-    "hivemind": _with_rival("--rival=hivemind"),
+    "torchft": _with_rival("torchft"),
+    "hivemind": _with_rival("hivemind"),
 }
 
 

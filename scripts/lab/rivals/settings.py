@@ -8,6 +8,8 @@ RIVALS = ("torchft", "hivemind")
 
 
 class Settings(NamedTuple):
+    """The defaults have done best in the race."""
+
     rival: str = ""
     timeout_s: float = 10.0  # after which a silent peer counts as lost; our own runs in pauses.py have the same
 
@@ -16,8 +18,8 @@ class Settings(NamedTuple):
     interval: int = 4  # steps from one fragment's outer step to that of the next
     delay: int = 3  # steps for which a fragment is in flight
     local_share: float = 0.0  # weight of a worker's own parameters when it merges the global ones
-    outer_lr: float = 1.1
-    outer_momentum: float = 0.3
+    outer_lr: float = 1.3
+    outer_momentum: float = 0.0
 
     # hivemind
     bits: int = 8  # or 16
