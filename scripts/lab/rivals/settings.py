@@ -8,7 +8,7 @@ RIVALS = ("torchft", "hivemind")
 
 
 class Settings(NamedTuple):
-    """The defaults have done best in the race."""
+    """The defaults did best in the race, except for group_size: pauses.py waits for rounds of all members."""
 
     rival: str = ""
     timeout_s: float = 10.0  # after which a silent peer counts as lost; our own runs in pauses.py have the same
