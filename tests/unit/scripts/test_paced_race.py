@@ -141,6 +141,23 @@ def test_untimed_race_takes_its_times_from_the_probes(plan, runs):
     assert study.curve(delayed_run) == [(0.25, 6), (0.5, 5), (0.75, 4), (1, 3)]
 
 
+def test_slowed_variant_has_slower_nodes_and_links_for_longer(plan, runs):
+    plan.write_text(PLAN.replace('name = "Gossip"', 'name = "Gossip"\nslowdown = 2\ntuned_on = "links"'))
+    experiments.run_plan(plan)
+    conditions = {(trial.race, trial.program) for trial, train in runs if train.fragments != 1}
+    assert conditions == {("2.5mbit 2 120ms", "scripts.lab.paced 40 80")}
+
+    study = read_plan(plan)[0].paced_races["race"]
+    _, row, _ = study.table(experiments.read_results(plan.with_suffix(".jsonl")))
+    assert (row["steps"], row["ms/step"], row["seconds"]) == ("600", "100", "60.0")
+
+
+def test_variant_that_is_tuned_on_nodes_never_runs_outside_the_lab(plan, runs):
+    plan.write_text(PLAN.replace('name = "Gossip"', 'name = "Gossip"\ntuned_on = "nodes"'))
+    experiments.run_plan(plan)
+    assert {trial.race for trial, train in runs if train.fragments != 1} == {"5mbit 1 60ms", "unlimited 1"}
+
+
 def test_race_can_be_run_on_other_links(plan, runs, monkeypatch):
     monkeypatch.setattr(race, "PLANS", {"quickstart": plan})
     assert race.main(["1mbit,2mbit", "4"]) == 0

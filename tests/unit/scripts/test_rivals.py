@@ -1,0 +1,62 @@
+"""The comparison with torchft and hivemind, as far as it needs neither. tests/system/test_rivals.py runs them."""
+
+import re
+import sys
+
+import pytest
+
+from scripts import experiments
+from scripts.common.markdown_table import markdown
+from scripts.lab.network import LabError
+from scripts.lab.plan import read_plan
+from scripts.lab.rivals import race, worker
+from scripts.lab.rivals.settings import RIVALS, Settings, take_settings
+from tests.support.launcher import ROOT
+
+STORED = race.PLAN.with_suffix(".jsonl")
+
+
+@pytest.mark.parametrize("rival", RIVALS)
+def test_rival_does_not_start_outside_the_emulated_network(rival):
+    with pytest.raises(LabError, match=f"--rival={rival}"):
+        worker.data_parallel(None, None, None, None, settings=Settings(rival))
+
+
+def test_options_of_a_rival_are_taken_from_those_of_train_py(monkeypatch):
+    monkeypatch.setattr(sys, "argv", ["worker", "a.toml", "--rival=torchft", "train.seed=1", "--local-share=0.5"])
+    assert take_settings() == Settings("torchft", local_share=0.5)
+    assert sys.argv == ["worker", "a.toml", "train.seed=1"]
+
+
+def test_environment_of_the_rivals_differs_from_ours_only_in_numpy():
+    def read_pins(path):
+        return dict(re.findall(r"^([\w-]+)==(\S+)", (ROOT / path).read_text(), re.MULTILINE))
+
+    project = read_pins("requirements.txt")
+    rivals = read_pins("scripts/lab/rivals/requirements.txt")
+    assert [name for name in project.keys() & rivals.keys() if project[name] != rivals[name]] == ["numpy"]
+
+
+def test_page_has_the_table_of_the_stored_runs():
+    plan, _ = read_plan(race.PLAN)
+    rows = plan.paced_races["rivals"].table(experiments.read_results(STORED))
+    assert rows
+    assert markdown(rows) in race.PLAN.with_suffix(".md").read_text()
+
+
+@pytest.mark.parametrize("rival", RIVALS)
+def test_repeating_a_row_trains_its_three_seeds_and_stores_nothing(monkeypatch, capsys, rival):
+    trials = []
+
+    def run(_, trial):
+        trials.append(trial)
+        return {"val_loss": 1.234}
+
+    monkeypatch.setattr(experiments, "run", run)
+    monkeypatch.setattr(race, "make_corpus", lambda _: None)
+    stored = STORED.read_text()
+
+    assert race.main([rival]) == 0
+    assert [f"--rival={rival}" in trial.set for trial in trials] == [True] * 3
+    assert re.search(rf"{rival} +\| 1\.234", capsys.readouterr().out)
+    assert STORED.read_text() == stored
