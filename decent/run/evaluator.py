@@ -183,17 +183,15 @@ class Evaluator:
 
     def _resume_early_stopping(self) -> None:
         """Give all ranks the best score on any disk, and the evaluations after it. A collective."""
-        val_losses = read_val_losses(self._log.run_dir / "metrics.jsonl") if self._world.rank == 0 else []
-        score_by_rank, losses_by_rank = zip(*self._world.all_gather((self.best_model.score, val_losses)), strict=True)
-
-        scores = [Score(*score) for score in score_by_rank if score]
+        scores = [Score(*score) for score in self._world.all_gather(self.best_model.score) if score]
         best = min(scores, key=lambda score: score.val_loss, default=None)
         self._early_stopping.best = self._best_saved_at_start = best
         if best is None:
             return
 
         # Their losses are comparable, or the model would have been set aside. A lower one means that a write failed.
-        for step, val_loss in losses_by_rank[0]:
+        val_losses = read_val_losses(self._log.run_dir / "metrics.jsonl") if self._world.rank == 0 else []
+        for step, val_loss in self._world.all_gather(val_losses)[0]:
             if best.step < step <= self._first_step:
                 self._early_stopping.record(step, val_loss)
 
