@@ -63,7 +63,12 @@ def main() -> int:
 
     def wrap(gpt: LanguageModel, cfg: Config, world: World, optimizer: Optimizer) -> ForeignBackend:
         model = data_parallel(gpt, cfg, world, optimizer, settings=settings)
-        optimizer.register_step_post_hook(lambda *_: record_step(model.group_sizes[-1] if model.group_sizes else 1))
+
+        def record(*_: object) -> None:
+            n_members = model.group_sizes[-1] if model.group_sizes else 1
+            record_step(n_members)
+
+        optimizer.register_step_post_hook(record)
         return model
 
     return train.main(wrap=wrap, evaluate=lambda *_: True)
