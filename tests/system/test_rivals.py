@@ -17,10 +17,16 @@ pytestmark = [pytest.mark.slow, pytest.mark.lab, pytest.mark.timeout(1200)]
 RIVALS_SH = ("bash", ROOT / "scripts/rivals.sh")
 
 
+def find_best_choice(race, arm):
+    """Return the options with which a variant's reported runs were trained."""
+    reported, *_ = race.final_trials(arm, read_results(PLAN.with_suffix(".jsonl")))
+    return next(choice for choice in arm.choices if set(choice.split()) <= set(reported.set.split()))
+
+
 def test_rivals_keep_the_workers_closer_than_no_averaging_does(tmp_path):
     plan, config = read_plan(PLAN)
     race = plan.paced_races["rivals"]
-    variants = {arm.name: f"{arm.set} {arm.choices[0]}" for arm in race.arms if arm.name in RIVALS}
+    variants = {arm.name: f"{arm.set} {find_best_choice(race, arm)}" for arm in race.arms if arm.name in RIVALS}
     variants["apart"] = "train.backend=diloco train.outer_every=1000"
 
     short_race = race.model_dump(exclude_none=True) | {
@@ -38,9 +44,10 @@ def test_rivals_keep_the_workers_closer_than_no_averaging_does(tmp_path):
     subprocess.run([python, ROOT / "scripts/experiments.py", "short.toml"], cwd=tmp_path, check=True)
 
     *_, torchft, hivemind, apart = read_results(tmp_path / "short.jsonl").values()
-    for rival in (torchft, hivemind):
+    print(torchft, hivemind, apart, sep="\n")
+    for rival, full_group_size in ((torchft, 4), (hivemind, 2)):
         assert rival["n_rounds"] >= 3
-        assert rival["group_size"] > 2
+        assert rival["group_size"] > 0.75 * full_group_size
         assert rival["consensus_distance"] < apart["consensus_distance"] / 2
         assert rival["sent_mb"] > 2 * apart["sent_mb"]
 

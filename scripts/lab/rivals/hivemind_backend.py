@@ -14,6 +14,7 @@ from hivemind.compression import Float16Compression, SizeAdaptiveCompression, Un
 from hivemind.p2p import P2P
 from torch import nn
 
+from decent.files.atomic import new_file
 from scripts.lab.foreign import ForeignBackend
 from scripts.lab.rivals.settings import Settings
 
@@ -109,7 +110,6 @@ def _connect(address_file: Path) -> "hivemind.DHT":
     )
 
     if is_first:
-        unfinished = address_file.with_suffix(".tmp")
-        unfinished.write_text(str(dht.get_visible_maddrs()[0]))
-        unfinished.rename(address_file)
+        with new_file(address_file) as file:
+            file.write(str(dht.get_visible_maddrs()[0]).encode())
     return dht

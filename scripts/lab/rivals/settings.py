@@ -4,6 +4,8 @@ import argparse
 import sys
 from typing import NamedTuple
 
+from scripts.lab.network import is_on_lab_node
+
 RIVALS = ("torchft", "hivemind")
 
 
@@ -27,14 +29,23 @@ class Settings(NamedTuple):
     matchmaking_s: float = 2.0  # how long a group that is not full waits for more peers
 
 
-def take_settings() -> Settings:
-    """Return the settings on the command line, and leave the other arguments to train.py."""
+def take_settings(*, needs_rival: bool = False) -> Settings:
+    """Return the settings on the command line, and leave the other arguments to train.py.
+
+    Exits with code 2 if they name a rival outside the emulated network, where its ports would be open to others.
+    """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
     choices = {"rival": RIVALS, "bits": (8, 16)}
     for name, default in Settings()._asdict().items():
         option = f"--{name.replace('_', '-')}"
-        parser.add_argument(option, type=type(default), default=default, choices=choices.get(name))
+        is_required = needs_rival and name == "rival"
+        parser.add_argument(
+            option, type=type(default), default=default, choices=choices.get(name), required=is_required
+        )
 
     args, other_arguments = parser.parse_known_args()
+    if args.rival and not is_on_lab_node():
+        parser.exit(2, f"--rival={args.rival} runs only inside the emulated network: use scripts/rivals.sh\n")
+
     sys.argv[1:] = other_arguments
     return Settings(**vars(args))

@@ -20,7 +20,6 @@ from decent import World
 from decent.models.base import LanguageModel
 from decent.run.loop import Loop
 from scripts.lab.foreign import ForeignBackend
-from scripts.lab.network import LabError, is_on_lab_node
 from scripts.lab.rivals.settings import Settings, take_settings
 from scripts.lab.step_times import record_step
 
@@ -28,10 +27,7 @@ from scripts.lab.step_times import record_step
 def data_parallel(
     gpt: LanguageModel, cfg: Config, world: World, optimizer: Optimizer, *, settings: Settings
 ) -> ForeignBackend:
-    """Wrap the model in the rival's adapter. The nodes must share cfg.log_dir."""
-    if not is_on_lab_node():
-        raise LabError(f"--rival={settings.rival} runs only inside the emulated network: use scripts/rivals.sh")
-
+    """Wrap the model in the rival's adapter. The settings come from take_settings(), and the nodes share log_dir."""
     # The imports come this late because hivemind's creates locks, which the nodes must not inherit from one process.
     if settings.rival == "torchft":
         from scripts.lab.rivals.torchft_backend import TorchftDiLoCo
@@ -58,7 +54,7 @@ def race(wrap: train.Wrap, evaluate: train.Evaluate) -> NoReturn:
 
 
 def main() -> int:
-    settings = take_settings()
+    settings = take_settings(needs_rival=True)
     os.environ["GLOO_SOCKET_IFNAME"] = "eth0"  # A world of one would confine gloo to loopback, and torchft with it.
 
     def wrap(gpt: LanguageModel, cfg: Config, world: World, optimizer: Optimizer) -> ForeignBackend:

@@ -7,7 +7,7 @@ import pytest
 
 from scripts import experiments
 from scripts.common.markdown_table import markdown
-from scripts.lab.network import LabError
+from scripts.lab import paced
 from scripts.lab.plan import read_plan
 from scripts.lab.rivals import race, worker
 from scripts.lab.rivals.settings import RIVALS, Settings, take_settings
@@ -16,13 +16,24 @@ from tests.support.launcher import ROOT
 STORED = race.PLAN.with_suffix(".jsonl")
 
 
-@pytest.mark.parametrize("rival", RIVALS)
-def test_rival_does_not_start_outside_the_emulated_network(rival):
-    with pytest.raises(LabError, match=f"--rival={rival}"):
-        worker.data_parallel(None, None, None, None, settings=Settings(rival))
+@pytest.mark.parametrize(
+    ("main", "arguments"),
+    [
+        *((worker.main, f"a.toml --rival={rival}") for rival in RIVALS),
+        *((paced.main, f"0 0 a.toml --rival={rival}") for rival in RIVALS),
+        (worker.main, "a.toml"),
+    ],
+)
+def test_rival_does_not_start_outside_the_emulated_network(monkeypatch, capsys, main, arguments):
+    monkeypatch.setattr(sys, "argv", ["worker", *arguments.split()])
+    monkeypatch.setattr("train.main", lambda **_: pytest.fail("the run has started"))
+    with pytest.raises(SystemExit, match="2"):
+        main()
+    assert "--rival" in capsys.readouterr().err.splitlines()[-1]
 
 
 def test_options_of_a_rival_are_taken_from_those_of_train_py(monkeypatch):
+    monkeypatch.setattr("scripts.lab.rivals.settings.is_on_lab_node", lambda: True)
     monkeypatch.setattr(sys, "argv", ["worker", "a.toml", "--rival=torchft", "train.seed=1", "--local-share=0.5"])
     assert take_settings() == Settings("torchft", local_share=0.5)
     assert sys.argv == ["worker", "a.toml", "train.seed=1"]
