@@ -15,7 +15,7 @@ from scripts.common import join_newcomer
 from scripts.common.join_settings import settings_of_first, shared_part
 from tests.support import samples
 from tests.support.checkpoints import assert_equal, rewind, run_in, steps_saved
-from tests.support.faults import at_call, send_signal
+from tests.support.faults import as_source, at_call, send_signal
 from tests.support.friends import KEYS_BY_SCORED_MODEL, SETTINGS, Friends
 from tests.support.launcher import write_corpus
 
@@ -175,11 +175,16 @@ def test_unfinished_run_resumes_without_a_copy_of_its_model(friends):
 COOL_DOWN = ("train.lr_schedule.name=wsd", "log.checkpoint_interval=2", "log.keep_checkpoints=1")
 
 
+def lose_peer():
+    from decent.errors import PeerError
+
+    raise PeerError("rank 0 was lost")
+
+
 @pytest.mark.parametrize("method", KEYS_BY_SCORED_MODEL.values(), ids=["gossip", "streaming"])
 def test_first_machine_can_go_back_to_a_decay_that_began_at_a_friends_emergency_checkpoint(launcher, tmp_path, method):
     friends = Friends(launcher, tmp_path, *method)
-    lose_peer = at_call(4, "ranks.signals.StopRequest.agreed", "raise decent.errors.PeerError('rank 0 was lost')")
-    friends.train("b", until=50, first=lose_peer, code=1)
+    friends.train("b", until=50, first=at_call(4, "ranks.signals.StopRequest.agreed", as_source(lose_peer)), code=1)
     [start] = list_names(tmp_path / "b/ours")
     [step] = steps_saved(tmp_path / "b")
     assert start.endswith("-left")
