@@ -9,7 +9,7 @@ import tomli_w
 from scripts.experiments import read_results
 from scripts.lab.plan import read_plan
 from scripts.lab.rivals.race import PLAN
-from scripts.lab.rivals.settings import RIVALS
+from scripts.lab.rivals.settings import NO_AVERAGING, RIVALS
 from tests.support.launcher import ROOT
 
 pytestmark = [pytest.mark.slow, pytest.mark.lab, pytest.mark.timeout(1200)]
@@ -27,7 +27,7 @@ def test_rivals_keep_the_workers_closer_than_no_averaging_does(tmp_path):
     plan, config = read_plan(PLAN)
     race = plan.paced_races["rivals"]
     variants = {arm.name: f"{arm.set} {find_best_choice(race, arm)}" for arm in race.arms if arm.name in RIVALS}
-    variants["apart"] = "train.backend=diloco train.outer_every=1000"
+    variants["apart"] = f"--rival={NO_AVERAGING}"
 
     short_race = race.model_dump(exclude_none=True) | {
         "race": "20mbit 0.3 10ms",

@@ -7,6 +7,7 @@ from typing import NamedTuple
 from scripts.lab.network import is_on_lab_node
 
 RIVALS = ("torchft", "hivemind")
+NO_AVERAGING = "none"  # in place of a rival: workers that never communicate, to compare the rivals' averaging with
 
 
 class Settings(NamedTuple):
@@ -35,7 +36,7 @@ def take_settings(*, needs_rival: bool = False) -> Settings:
     Exits with code 2 if they name a rival outside the emulated network, where its ports would be open to others.
     """
     parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
-    choices = {"rival": RIVALS, "bits": (8, 16)}
+    choices = {"rival": (*RIVALS, NO_AVERAGING), "bits": (8, 16)}
     for name, default in Settings()._asdict().items():
         option = f"--{name.replace('_', '-')}"
         is_required = needs_rival and name == "rival"

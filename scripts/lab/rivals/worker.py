@@ -20,7 +20,7 @@ from decent import World
 from decent.models.base import LanguageModel
 from decent.run.loop import Loop
 from scripts.lab.foreign import ForeignBackend
-from scripts.lab.rivals.settings import Settings, take_settings
+from scripts.lab.rivals.settings import NO_AVERAGING, Settings, take_settings
 from scripts.lab.step_times import record_step
 
 
@@ -28,6 +28,9 @@ def data_parallel(
     gpt: LanguageModel, cfg: Config, world: World, optimizer: Optimizer, *, settings: Settings
 ) -> ForeignBackend:
     """Wrap the model in the rival's adapter. The settings come from take_settings(), and the nodes share log_dir."""
+    if settings.rival == NO_AVERAGING:
+        return ForeignBackend(gpt)
+
     # The imports come this late because hivemind's creates locks, which the nodes must not inherit from one process.
     if settings.rival == "torchft":
         from scripts.lab.rivals.torchft_backend import TorchftDiLoCo
