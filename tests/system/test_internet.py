@@ -136,9 +136,9 @@ def test_run_survives_a_join_a_refusal_and_an_outage(launcher, tmp_path):
     other_corpus = shutil.copytree(launcher.corpus, tmp_path / "other")
     np.fromfile(other_corpus / "train.bin", "<u2")[::-1].tofile(other_corpus / "train.bin")
 
-    # The commands of the guide, with a tiny model.
-    guide = (ROOT / "docs/internet.md").read_text()
-    lead, follow = re.findall(r"^    python (-m decent join 10\..*)$", guide, re.MULTILINE)
+    # The first two commands of the page to which the guide leads, with a tiny model.
+    page = (ROOT / "docs/join.md").read_text().replace("<first machine>", "10.77.0.1")
+    lead, follow, *_ = re.findall(r"^    python (-m decent join .*)$", page, re.MULTILINE)
     python = f"env PYTHONPATH=.:{ROOT} {sys.executable}"
     lead = re.sub(r"config/\S+", str(launcher.config), lead)
     settings = f"{MODEL} train.optim.name=muon {ENDLESS} train.n_steps={N_STEPS}"
