@@ -139,12 +139,13 @@ def measure(system: System, *, keep: Path | None = None) -> dict[str, float]:
         keep: a new directory to work in, which keeps the logs.
     """
     with ExitStack() as stack:
-        directory = (keep or Path(stack.enter_context(TemporaryDirectory())) / "run").resolve()
+        temporary = Path(stack.enter_context(TemporaryDirectory()))  # Sockets go here, and their paths must be short.
+        directory = (keep or temporary / "run").resolve()
         directory.mkdir()
         _write_dataset(directory / "bin")
 
         lab = stack.enter_context(build_lab([RATE] * 4, ROUND_TRIP_MS, rootless=os.geteuid() != 0))
-        nodes = stack.enter_context(closing(_Nodes(lab, system, directory)))
+        nodes = stack.enter_context(closing(_Nodes(lab, system, directory, temporary)))
 
         for node in range(3):
             nodes.start(node)
@@ -168,15 +169,13 @@ def sum_pauses(steps: Sequence[Step], since_s: float) -> float:
 class _Nodes:
     """The commands on the nodes of a lab."""
 
-    def __init__(self, lab: Lab, system: System, directory: Path) -> None:
+    def __init__(self, lab: Lab, system: System, directory: Path, temporary: Path) -> None:
         self._lab = lab
         self._system = system
         self._directory = directory
         self._running: dict[int, subprocess.Popen[bytes]] = {}
 
         # Killed commands leave their temporary files behind. The compiler's cache is here too, and so starts empty.
-        temporary = directory / "tmp"
-        temporary.mkdir()
         shutil.copyfile(step_times.__file__, temporary / "sitecustomize.py")
         self._environment = node_environment() | {"TMPDIR": str(temporary), "PYTHONPATH": f"{temporary}:{ROOT}"}
 
