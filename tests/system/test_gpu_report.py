@@ -29,7 +29,7 @@ def test_recommended_settings_are_tested():
 
 
 def test_report_has_versions_gpus_outcomes_and_the_step_time():
-    report = run_on_mock("gpt2 or more_gpus or another")
+    report = run_on_mock("gpt2_trains or more_gpus or another")
     assert re.search(r"torch 2\.\d+.*, NCCL 2\.", report)
     assert "1 x NVIDIA GeForce RTX 4090" in report
     assert re.search(r"\d+ ms per step of 30 sequences \(predicted \d+\)", report)
