@@ -1,7 +1,7 @@
 """The phase and the outcome of a node's current workers, as they tell them to their launcher.
 
     Phase     STARTING --> TRAINING <--> EVALUATING
-    Outcome   FINISHED, LACKS_RESULT, STOPPED, PEER_FAILURE or OWN_ERROR; none if they died without a report
+    Outcome   FINISHED, LACKS_RESULT, STOPPED, PEER_FAILURE, OWN_ERROR or LACKS_MEMORY; none without a report
 
 An *attempt* lasts from one start of the workers to the next, and the launcher clears it in between. It is kept among
 the notes (ranks/launch.py). Phases and outcomes are names of files that may be empty, so a full disk has room for them.
@@ -23,11 +23,16 @@ class Phase(Enum):
 class Ending(StrEnum):
     """The ways in which workers end. If those of a node differ, the first of these counts."""
 
-    OWN_ERROR = auto()  # an error that no other node has caused
+    LACKS_MEMORY = auto()  # A GPU is out of memory, which may pass.
+    OWN_ERROR = auto()  # any other error that no other node has caused
     PEER_FAILURE = auto()  # Another node or the network has failed.
     LACKS_RESULT = auto()  # The run has finished, but this node could not save its last step or its best model.
     FINISHED = auto()
     STOPPED = auto()  # All ranks have agreed to stop, as after a signal.
+
+
+class LacksMemory(ValueError):
+    """This machine's workers, or those of its rehearsal, have run out of GPU memory."""
 
 
 class Outcome(NamedTuple):
@@ -51,6 +56,7 @@ class Entry(StrEnum):
     WAITED_S = auto()
     UNWELL = auto()
     PACE = auto()
+    ACTIVITY = auto()
 
 
 class Attempt:
@@ -95,8 +101,16 @@ class Attempt:
 
     @property
     def pace(self) -> dict[str, Any] | None:
-        """The workers' latest account of the run's progress, and of each machine's part in it."""
+        """The latest account of the run's progress, and of each machine's part in it.
+
+        It is empty until the loop's first step, and None before the loop or with one of an earlier version.
+        """
         return self._notes.read(Entry.PACE)
+
+    @property
+    def activity(self) -> str:
+        """What this node does instead of training, such as a transfer with its progress, or ""."""
+        return self._notes.read(Entry.ACTIVITY) or ""
 
     def enter(self, phase: Phase) -> None:
         self._mark(Entry.IS_EVALUATING, is_set=phase is Phase.EVALUATING)
@@ -122,6 +136,9 @@ class Attempt:
 
     def report_pace(self, pace: dict[str, Any]) -> None:
         self._report(Entry.PACE, pace)
+
+    def report_activity(self, activity: str) -> None:
+        self._report(Entry.ACTIVITY, activity)
 
     def clear(self) -> None:
         for name in (*Entry, *Ending):

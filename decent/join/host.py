@@ -31,13 +31,21 @@ class Host:
     """
 
     def __init__(
-        self, machine: Machine, settings: dict[str, Any], *, run_dir: Path, version: Version, store_port: int
+        self,
+        machine: Machine,
+        settings: dict[str, Any],
+        *,
+        run_dir: Path,
+        version: Version,
+        store_port: int,
+        n_steps: int,
     ) -> None:
         self.has_finished = False
         self._machine = machine
         self._settings = settings
         self._version = version
         self._store_port = store_port
+        self._n_steps = n_steps
         self._run_dir = run_dir
         self._orders = Orders(run_dir)
         self._has_warned_of_copy = False
@@ -96,7 +104,7 @@ class Host:
 
     def survey(self) -> Overview:
         self._follow_orders()
-        return survey(self._machine, self._run_dir, has_finished=self.has_finished)
+        return survey(self._machine, self._run_dir, n_steps=self._n_steps, has_finished=self.has_finished)
 
     @contextmanager
     def logging_to_run(self) -> Generator[None]:

@@ -5,14 +5,18 @@ Between two rounds, it finds out who has spoiled the last one (faults.py), and w
 
 import math
 import time
+from contextlib import suppress
 
 from loguru import logger
 from torch.distributed.elastic.utils.distributed import get_free_port
 
 from decent.join.attempt import Phase
-from decent.join.faults import FIRST, Account, find_faults, find_unwell
+from decent.join.faults import FIRST, Account, Fault, find_faults, find_unwell
+from decent.join.lobby import Visitor
+from decent.join.orders import format_order
 from decent.join.presence import Health
 from decent.join.rendezvous import POLL_S, Round, Rounds
+from decent.ranks.launch import Note
 from decent.ranks.sockets import list_connections, open_sockets
 
 LATE_LIMIT_S: float = 360  # for a machine that is alive, but does not ask for a place. Saving may take five minutes.
@@ -25,6 +29,17 @@ _TAKEOVER_ADVICE = (
 
 class LeaderRounds(Rounds):
     _unwell_in_round = 0  # the number of the last round in which this machine was named as unwell
+    _last_pace: object = None
+
+    def hold_up(self, cause: str) -> None:
+        """Keep the members waiting while this machine has no workers, and tell them why. Call it every second."""
+        notice = f"The run waits for {self._presence.visitor.name}: {cause}"
+        notices = list(dict.fromkeys([*self._round.notices, notice]))
+        self._write_round(self._round.model_copy(update={"is_over": True, "notices": notices}))
+
+        self._machine.attempt.report_activity(cause)
+        self._machine.quarantine.excuse_standstill()
+        self._look()
 
     def _enter_next_round(self) -> None:
         """Wait for the members and for the machines that the lobby has admitted, and begin a round with all who ask."""
@@ -50,7 +65,11 @@ class LeaderRounds(Rounds):
 
         notices = self._record_faults(asking=set(asking))
         quarantine = self._machine.quarantine
-        welcome = {id_: p.visitor for id_, p in asking.items() if not quarantine.exclusion(p.visitor.machine_id)}
+        visitors = {id_: sighting.presence.visitor for id_, sighting in list(self._sightings.items())}
+        outside = [id_ for id_, visitor in visitors.items() if quarantine.exclusion(visitor.machine_id)]
+        welcome = {id_: visitors[id_] for id_ in asking if id_ not in outside}
+        with suppress(OSError):  # The disk is full.
+            self._machine.notes.write(Note.OUTSIDE, outside)
 
         # While the members stay the same, so do their ranks, and a run can resume exactly.
         ids = sorted(welcome, key=lambda id_: (welcome[id_].address, id_))
@@ -70,6 +89,7 @@ class LeaderRounds(Rounds):
 
     def _poll_for_restart(self) -> bool:
         self._polled_s = time.monotonic()
+        self._watch_progress()
         self._name_first_if_unwell()
         return bool(self.waiting() or self._count_missing_members() or self._count_unwanted_members())
 
@@ -86,6 +106,19 @@ class LeaderRounds(Rounds):
         return len(set(self._round.ids[1:]) - self._look().keys())
 
     # Machines that spoil rounds.
+
+    def _watch_progress(self) -> None:
+        """Tell the quarantine whenever the run advances, so that it can time the standstills in between."""
+        machine = self._machine
+        phase = machine.attempt.phase
+        pace = machine.attempt.pace
+        has_stepped = pace is None or pace not in ({}, self._last_pace)  # Loops of earlier versions report none.
+        self._last_pace = pace
+
+        if machine.notes.read(Note.HOLD):
+            machine.quarantine.excuse_standstill()
+        elif phase is Phase.EVALUATING or (phase is Phase.TRAINING and has_stepped):
+            machine.quarantine.record_progress([member.presence.visitor for member in self._sightings_of_members()])
 
     def _count_unwanted_members(self) -> int:
         """Return how many members should be outside: they are unwell, or have been put out."""
@@ -113,21 +146,28 @@ class LeaderRounds(Rounds):
         notices = []
         for index, id_ in enumerate(self._round.ids):
             visitor = self._sightings[id_].presence.visitor
-            cause = faults.get(index)
-            if cause:
-                is_lasting = cause == accounts[index].health.unwell_cause
-                self._machine.quarantine.record_fault(visitor, cause, is_lasting=is_lasting)
+            fault = faults.get(index)
+            if fault:
+                self._machine.quarantine.record_fault(visitor, fault.cause, is_lasting=fault.is_lasting)
 
-            exclusion = self._machine.quarantine.exclusion(visitor.machine_id)
-            if index == FIRST and cause:
-                notices.append(f"{visitor.name} has interrupted the run: {cause}. {_TAKEOVER_ADVICE}")
-            elif index != FIRST and exclusion:
-                notices.append(f"{visitor.name} waits outside {exclusion.describe()}")
-            elif cause:
-                notices.append(
-                    f"{visitor.name} has interrupted the run: {cause}. The next time, it has to wait outside"
-                )
+            if index != FIRST:
+                notices += self._explain_consequence(visitor, fault)
+            elif fault:
+                notices.append(f"{visitor.name} has interrupted the run: {fault.cause}. {_TAKEOVER_ADVICE}")
         return notices
+
+    def _explain_consequence(self, member: Visitor, fault: Fault | None) -> list[str]:
+        exclusion = self._machine.quarantine.exclusion(member.machine_id)
+        if exclusion:
+            order = format_order(self._machine.notes.read(Note.STATUS_COMMAND), "--let-in", member.name)
+            return [
+                f"{member.name} waits outside {exclusion.describe()}",
+                f"To end that wait, run {order} on {self._presence.visitor.name}",
+            ]
+        if fault:
+            event = "The run was interrupted" if fault.is_shared else f"{member.name} has interrupted the run"
+            return [f"{event}: {fault.cause}. If that happens again soon, {member.name} has to wait outside"]
+        return []
 
     def _find_lost_members(self, asking: set[str]) -> set[str]:
         """Return the ids of the members that are gone without a word, or whose silence has made the workers fail."""
@@ -158,7 +198,7 @@ class LeaderRounds(Rounds):
                 health=health,
                 is_lost=id_ in lost,
                 is_leaving=not is_first and (presence.has_left or quarantine.exclusion(machine_id) is not None),
-                n_faults=quarantine.count_faults(machine_id),
+                has_recent_fault=bool(quarantine.recent_fault(machine_id)),
                 entry_number=entry_numbers[id_],
             )
             accounts.append(account)

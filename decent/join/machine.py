@@ -10,6 +10,18 @@ from decent.join.presence import Sighting
 from decent.join.quarantine import Quarantine
 from decent.ranks.launch import Notes
 
+# Returns once this machine's GPUs have room for a step, and whether that took a wait. Meanwhile, it calls its argument
+# about once a second with the cause.
+WaitForMemory = Callable[[Callable[[str], object]], bool]
+
+
+@dataclass
+class TrackRecord:
+    """How this machine's own workers have fared in the run, also before it last entered."""
+
+    has_trained: bool = False
+    failure_times_s: list[float] = field(default_factory=list)
+
 
 @dataclass(frozen=True)
 class Machine:
@@ -26,7 +38,8 @@ class Machine:
     before_start: Callable[[], object] = lambda: None  # runs once while the first machine's workers are held
     quarantine: Quarantine = field(default_factory=Quarantine)  # Only the first machine's has records.
     members: list[Sighting] = field(default_factory=list)  # the other machines of the first one's current round
-    failure_times_s: list[float] = field(default_factory=list)  # of its own workers, also before it last entered
+    track_record: TrackRecord = field(default_factory=TrackRecord)
+    wait_for_memory: WaitForMemory = lambda _: False  # Only the first machine's agent calls it. The others leave.
 
     @property
     def attempt(self) -> Attempt:

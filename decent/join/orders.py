@@ -4,6 +4,7 @@ They are the lines of a file in the first machine's run directory. So only someb
 no message from the network can, and they still hold when the run is resumed.
 """
 
+import shlex
 import threading
 from contextlib import suppress
 from pathlib import Path
@@ -20,6 +21,11 @@ class Order(BaseModel, frozen=True):
     host: str = ""
     address: str = ""
     is_out: bool
+
+
+def format_order(status_command: str | None, option: str, name: str) -> str:
+    """Return the command that gives an order about a machine, in backticks."""
+    return f"`{status_command or 'decent status'} {option} {shlex.quote(name)}`"
 
 
 class Orders:

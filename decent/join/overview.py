@@ -19,14 +19,14 @@ class MachinePace(BaseModel, frozen=True):
     share: float | None = None  # of the global batch
     tokens_per_s: float | None = None  # while it computes, so without its waits for other machines
     loss: float | None = None  # its recent training loss
+    slows_the_run: bool = False  # Steps would be shorter without it.
 
 
 class PaceReport(BaseModel, frozen=True):
-    """The recent pace of a run, which its workers report to the first machine's agent every few seconds."""
+    """The recent pace of a run, which its workers report to their agents about once a second."""
 
     step: int
-    n_steps: int
-    step_s: float  # including the waits
+    step_s: float | None  # including the waits; None until it has been measured
     machines: dict[str, MachinePace]  # by the ids of their agents
 
 

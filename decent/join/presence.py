@@ -26,6 +26,7 @@ class Presence(BaseModel, frozen=True):
     beat: int = 0
     asks_after: int | None = None  # It wants a place in the round that follows the one with this number.
     waited_s: float = 0  # how long it has been waiting for other machines, in the rendezvous or in its workers
+    activity: Remark = ""  # see Attempt
     health: Health = Health()
     has_left: bool = False
 

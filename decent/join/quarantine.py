@@ -1,28 +1,25 @@
 """The machines that have to wait outside the run, because they spoil its rounds or because its owner says so.
 
-A single fault is an accident, and sending the machine away would cost the others one more restart. From the second on,
-the machine waits, for longer each time. Every hour without a fault after that cancels one:
+A wait follows from the machine's *cost*: the time for which nobody trained at its last entry and at its last drop.
 
-    faults in a row    1    2        3        4         5 or more
-    waits for          -    2 min    8 min    32 min    2 h
+    the run   trains | entry | trains with it | drop | trains without it | entry | ...
+    machine                  |      stay      | waits                    |
+
+Its first fault is an accident, and so is one after a stay of COST_FACTOR times its cost. After any other, it waits for
+that long. Either way, the run trains several times as long as this machine makes it stand still.
 """
 
 import math
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from pydantic import BaseModel
 
 from decent.join.lobby import Remark, Visitor
 
-FIRST_WAIT_S: float = 120
-WAIT_FACTOR = 4
-MAX_WAIT_S: float = 7200
-PARDON_S: float = 3600
-
-_FIRST_WAITING_FAULT = 2
-_MAX_FAULTS = 6  # Counting further would only delay the pardon.
+COST_FACTOR = 5
+MIN_WAIT_S: float = 120
 
 
 class Exclusion(BaseModel, frozen=True):
@@ -42,10 +39,20 @@ class Exclusion(BaseModel, frozen=True):
 class _Record:
     visitor: Visitor
     cause: str = ""  # of its last fault
-    n_faults: int = 0  # as of until_s
+    entry_s: float = 0
+    drop_s: float = 0
+    stay_s: float = 0  # for which it has trained since its last fault
     n_exclusions: int = 0
-    until_s: float = -math.inf  # the end of its last wait, or the time of a fault without one
+    until_s: float = -math.inf  # the end of its last wait
     is_put_out: bool = False
+
+    @property
+    def cost_s(self) -> float:
+        return self.entry_s + self.drop_s
+
+    @property
+    def has_recent_fault(self) -> bool:
+        return bool(self.cause) and self.stay_s <= COST_FACTOR * self.cost_s
 
 
 class Quarantine:
@@ -55,21 +62,49 @@ class Quarantine:
         self._clock = clock
         self._records: dict[str, _Record] = {}
 
+        # The last progress, the machines that made it, and those that have had a fault since.
+        self._progress_s = clock()
+        self._member_ids: set[str] = set()
+        self._dropped_ids: set[str] = set()
+
+    def record_progress(self, members: Sequence[Visitor]) -> None:
+        """Note that these machines train. The time since the last call was an entry, a drop, or a part of a stay."""
+        elapsed_s = self._clock() - self._progress_s
+        for machine_id in self._dropped_ids:
+            self._records[machine_id].drop_s = elapsed_s
+
+        for member in members:
+            if member.machine_id in self._dropped_ids:
+                continue
+            if member.machine_id in self._member_ids:
+                self._record_of(member).stay_s += elapsed_s
+            else:
+                self._record_of(member).entry_s = elapsed_s
+
+        self._progress_s += elapsed_s
+        self._member_ids = {member.machine_id for member in members}
+        self._dropped_ids = set()
+
+    def excuse_standstill(self) -> None:
+        """Charge the time since the last progress to nobody, because the first machine has held up the run."""
+        self._progress_s = self._clock()
+
     def record_fault(self, visitor: Visitor, cause: str, *, is_lasting: bool = False) -> None:
-        """Count a fault against a machine.
+        """Note that a machine has interrupted the run, and begin its wait unless that was an accident.
 
         Args:
-            is_lasting: whether it is known to be no accident, so that the machine waits even after its first.
+            is_lasting: whether it is known to be no accident.
         """
-        n_faults = max(self.count_faults(visitor.machine_id) + 1, _FIRST_WAITING_FAULT if is_lasting else 1)
+        now_s = self._clock()
         record = self._record_of(visitor)
-        record.cause = cause
-        record.n_faults = min(n_faults, _MAX_FAULTS)
-        record.until_s = self._clock()
-
-        if n_faults >= _FIRST_WAITING_FAULT:
-            record.until_s += min(FIRST_WAIT_S * WAIT_FACTOR ** (n_faults - _FIRST_WAITING_FAULT), MAX_WAIT_S)
+        record.drop_s = max(record.drop_s, now_s - self._progress_s)  # This drop is not over yet.
+        if is_lasting or record.has_recent_fault:
+            record.until_s = now_s + max(MIN_WAIT_S, COST_FACTOR * record.cost_s)
             record.n_exclusions += 1
+
+        record.cause = cause
+        record.stay_s = 0
+        self._dropped_ids.add(visitor.machine_id)
 
     def put_out(self, visitor: Visitor) -> None:
         record = self._record_of(visitor)
@@ -90,26 +125,19 @@ class Quarantine:
         remaining_s = record.until_s - self._clock()
         return Exclusion(cause=record.cause, remaining_s=remaining_s) if remaining_s > 0 else None
 
-    def count_faults(self, machine_id: str) -> int:
-        """Return how many faults still count against a machine."""
-        record = self._records.get(machine_id)
-        if record is None or not record.n_faults:
-            return 0
-        n_pardoned = int(max(0, self._clock() - record.until_s) // PARDON_S)
-        return max(0, record.n_faults - n_pardoned)
-
     def count_exclusions(self, machine_id: str) -> int:
         record = self._records.get(machine_id)
         return record.n_exclusions if record else 0
 
-    def last_cause(self, machine_id: str) -> str:
-        """Return the cause of a machine's last fault while that still counts, or ""."""
-        return self._records[machine_id].cause if self.count_faults(machine_id) else ""
+    def recent_fault(self, machine_id: str) -> str:
+        """Return the cause of a machine's last fault, or "" if its stay since then has made up for that."""
+        record = self._records.get(machine_id)
+        return record.cause if record and record.has_recent_fault else ""
 
     def machines(self) -> list[Visitor]:
-        """Return the machines that wait outside, or against which a fault counts."""
-        records = list(self._records.items())
-        return [record.visitor for id_, record in records if record.is_put_out or self.count_faults(id_)]
+        """Return the machines that have been put out, or have a recent fault."""
+        records = list(self._records.values())
+        return [record.visitor for record in records if record.is_put_out or record.has_recent_fault]
 
     def _record_of(self, visitor: Visitor) -> _Record:
         record = self._records.setdefault(visitor.machine_id, _Record(visitor))

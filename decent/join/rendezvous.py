@@ -188,7 +188,8 @@ class Rounds(RendezvousHandler):
     def _beat(self) -> None:
         with suppress(dist.DistError):  # The agent notices a lost connection by itself.
             while not self._is_stopped.wait(BEAT_S):
-                self._publish(beat=self._presence.beat + 1, waited_s=self._measure_wait_s())
+                activity = self._machine.attempt.activity
+                self._publish(beat=self._presence.beat + 1, waited_s=self._measure_wait_s(), activity=activity)
 
     def _measure_wait_s(self) -> float:
         asked_s = self._asked_s

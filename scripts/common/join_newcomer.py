@@ -24,9 +24,11 @@ from decent.errors import PeerError
 from decent.files.terminal import printable
 from decent.join import admission, adoption, agent
 from decent.join.address import DEFAULT_PORT
+from decent.join.attempt import LacksMemory
 from decent.join.history import History, find_last_run
 from decent.join.lobby import Visitor, identify_machine
-from decent.join.machine import Machine
+from decent.join.machine import Machine, TrackRecord
+from decent.join.orders import format_order
 from decent.join.rendezvous import LeftOut
 from decent.join.run_facts import RunFacts
 from decent.join.status import Status, Visit, require_route, visit
@@ -36,7 +38,7 @@ from decent.run.saved_run import MODEL_KEYS, read_saved_run
 from decent.run.weights.best_model import read_score
 from decent.settings.config_file import Table
 from scripts.common import join_settings
-from scripts.common.join_workers import RETRY_S, count_workers, new_notes, rehearse, train
+from scripts.common.join_workers import RETRY_S, count_workers, new_notes, rehearse, train, wait_for_memory
 
 
 class RunFinished(Exception):
@@ -58,7 +60,7 @@ def follow(args: argparse.Namespace) -> None:
     if args.config is not None:
         logger.info(f"{args.address} is not an address of this machine, so it joins the run there")
 
-    log_dir = Path(join_settings.to_config(join_settings.changed({}, local)).log_dir)
+    log_dir = find_log_dir(args)
     visitor = Visitor(machine_id=identify_machine(log_dir))
     try:
         _enter_until_finished(args, local, visitor, log_dir=log_dir)
@@ -67,11 +69,17 @@ def follow(args: argparse.Namespace) -> None:
         raise
 
 
+def find_log_dir(args: argparse.Namespace) -> Path:
+    """Return this machine's log_dir, whether or not it is the first one."""
+    local = join_settings.local_settings(args.config, args.overrides)
+    return Path(join_settings.to_config(join_settings.changed({}, local)).log_dir)
+
+
 def _enter_until_finished(
     args: argparse.Namespace, local: dict[str, object], visitor: Visitor, *, log_dir: Path
 ) -> None:
     """Check this machine and let it train, as often as needed. Raises a ValueError if it is refused."""
-    failure_times_s: list[float] = []
+    track_record = TrackRecord()
     checked_for = None
     failed_start = None  # the store port of the first machine's command, if a joint start with that has failed
 
@@ -82,16 +90,16 @@ def _enter_until_finished(
         history = History(log_dir / run.name)
         visitor.given_name = status.given_name
         visitor.saved_step = history.newest_step()
+        track_record.has_trained |= visitor.saved_step > 0
         settings = _settings_that_fit(args, status, local)
         visitor.n_workers = n_workers = count_workers(args, join_settings.to_config(settings))
 
         # A rehearsal takes a while, so ask again afterward. It need not be repeated after a mere outage.
         identity = (status.settings, run.program, run.corpus, status.n_exclusions)
         if identity != checked_for:
-            visitor.stage = "checking"
-            has_failed = bool(failure_times_s and status.n_exclusions)
+            has_failed = bool(track_record.failure_times_s and status.n_exclusions)
             with _giving_up_if_refused(args, visitor, history) if has_failed else nullcontext():
-                check_by_rehearsal(args, status, settings, n_workers, visitor)
+                _check_once_memory_allows(args, status, settings, visitor=visitor, may_wait=track_record.has_trained)
             checked_for = identity
             continue
 
@@ -107,7 +115,7 @@ def _enter_until_finished(
         history.follow_rollbacks(status.rollbacks)
         try:
             has_finished = _train_as_member(
-                args, reply, settings, visitor=visitor, history=history, failure_times_s=failure_times_s
+                args, reply, settings, visitor=visitor, history=history, track_record=track_record
             )
             if has_finished:
                 return
@@ -124,10 +132,11 @@ def _train_as_member(
     *,
     visitor: Visitor,
     history: History,
-    failure_times_s: list[float],
+    track_record: TrackRecord,
 ) -> bool:
     """Enter the run. Return True when it has finished, or False if this machine has to enter again."""
-    with new_notes() as notes:
+    with new_notes(Path(join_settings.to_config(settings).log_dir)) as notes:
+        notes.write(Note.STATUS_COMMAND, format_command(args, "status"))
         machine = Machine(
             reply.address,
             args.address,
@@ -136,7 +145,7 @@ def _train_as_member(
             notes=notes,
             visitor=visitor,
             history=history,
-            failure_times_s=failure_times_s,
+            track_record=track_record,
         )
 
         try:
@@ -144,10 +153,40 @@ def _train_as_member(
         except LeftOut:
             logger.info("The run continues without this machine")
             return False
+        except LacksMemory as error:
+            with _giving_up_if_refused(args, visitor, history):
+                has_waited = _wait_in_lobby_for_memory(args, settings, read_run(reply.status), visitor)
+            if not has_waited:
+                agent.count_failure(machine, str(error))
+            return False
         except agent.GaveUp:
             if reply.status.state == "starting" and not notes.read(Note.HAS_TRAINED):
                 raise _JointStartFailed from None
             raise
+
+
+def _check_once_memory_allows(
+    args: argparse.Namespace, status: Status, settings: Table, *, visitor: Visitor, may_wait: bool
+) -> None:
+    """Raise a ValueError unless this machine passes its check. With may_wait, a lack of GPU memory only delays that."""
+    visitor.stage = "checking"
+    while True:
+        try:
+            return check_by_rehearsal(args, status, settings, visitor.n_workers, visitor)
+        except LacksMemory:
+            if not may_wait:
+                raise
+        _wait_in_lobby_for_memory(args, settings, read_run(status), visitor)
+
+
+def _wait_in_lobby_for_memory(args: argparse.Namespace, settings: Table, run: RunFacts, visitor: Visitor) -> bool:
+    """Wait for GPU memory as a blocked visitor, for which nobody waits. Return whether that was needed."""
+
+    def report(obstacle: str) -> None:
+        with suppress(PeerError, RunFinished):
+            visit_run(args, visitor.model_copy(update={"stage": "blocked", "obstacle": obstacle}))
+
+    return wait_for_memory(settings, run, visitor.n_workers, report=report)
 
 
 def wait_for_run(args: argparse.Namespace, visitor: Visitor | None = None, *, log_dir: Path | None = None) -> Visit:
@@ -169,7 +208,11 @@ def wait_for_run(args: argparse.Namespace, visitor: Visitor | None = None, *, lo
             is_reachable = True
             exclusion = reply.status.exclusion
             if exclusion:
-                obstacle = f"this machine has to stay outside {exclusion.describe()}"
+                order = format_order(format_command(args, "status"), "--let-in", reply.status.given_name)
+                obstacle = (
+                    f"this machine has to stay outside {exclusion.describe()}. "
+                    f"To end that wait, run {order} on {reply.status.host}"
+                )
             elif reply.status.run is None:
                 obstacle = "the run is starting"
             else:
@@ -306,7 +349,7 @@ def _giving_up_if_refused(args: argparse.Namespace, visitor: Visitor, history: H
     except ValueError as error:
         report_refusal(args, visitor, error)
         history.log_result()
-        logger.error(f"Giving up, as this machine fails its check after waiting outside: {error}")
+        logger.error(f"Giving up, as this machine no longer passes its check: {error}")
         raise agent.GaveUp(1) from None
 
 
@@ -317,8 +360,8 @@ def report_refusal(args: argparse.Namespace, visitor: Visitor, error: ValueError
         visit(args.address, args.port, refused)
 
 
-def format_command(args: argparse.Namespace) -> str:
-    """Return the shortest command that joins the run."""
-    program = "decent join" if IS_INSTALLED else "python -m decent join"
+def format_command(args: argparse.Namespace, name: str = "join") -> str:
+    """Return the shortest command that joins the run, or that of another name with the same address."""
+    program = f"decent {name}" if IS_INSTALLED else f"python -m decent {name}"
     port = "" if args.port == DEFAULT_PORT else f" --port {args.port}"
     return f"{program} {args.address}{port}"

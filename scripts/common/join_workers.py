@@ -1,12 +1,11 @@
 """The workers of one machine under `decent join`: how many there are, their rehearsal, and their training."""
 
 import argparse
-import fcntl
-import os
 import tempfile
 import time
 from collections.abc import Callable, Generator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
+from functools import partial
 from pathlib import Path
 
 import tomli_w
@@ -16,6 +15,7 @@ from loguru import logger
 from config import Config
 from decent.errors import PeerError
 from decent.join import admission, agent
+from decent.join.attempt import LacksMemory
 from decent.join.machine import Machine
 from decent.join.run_facts import RunFacts
 from decent.join.workers import Program
@@ -26,6 +26,9 @@ from scripts.common import join_settings
 
 TRAIN_PY = Path(__file__).resolve().parents[2] / "train.py"
 RETRY_S: float = 2  # between two attempts to reach the first machine
+MEMORY_RETRY_S = 60  # between two rehearsals while GPU memory is short
+
+_SHORTAGE = "its GPU is out of memory, which another program may hold"
 
 
 def count_workers(args: argparse.Namespace, cfg: Config) -> int:
@@ -61,35 +64,53 @@ def train(machine: Machine, settings: Table, store_port: int) -> bool:
     return True
 
 
-def rehearse(settings: Table, run: RunFacts, n_workers: int, *, meanwhile: Callable[[], object]) -> RunFacts:
-    """Start train.py on this machine alone, and return what it says of itself. Raises a ValueError if it fails."""
+def rehearse(
+    settings: Table, run: RunFacts, n_workers: int, *, meanwhile: Callable[[], object], takes_step: bool = False
+) -> RunFacts:
+    """Start train.py on this machine alone, and return what it says of itself. Raises a ValueError if it fails.
+
+    Args:
+        takes_step: whether all workers train for one step and evaluate, as they always do with train.compile.
+    """
     cfg = join_settings.to_config(settings)
-    rehearsal = join_settings.settings_of_rehearsal(settings, run, n_workers, has_gpus=count_gpus(cfg) > 0)
+    takes_step = takes_step or cfg.train.compile
+    has_gpus = count_gpus(cfg) > 0
+    rehearsal = join_settings.settings_of_rehearsal(settings, run, n_workers, has_gpus=has_gpus, takes_step=takes_step)
     return admission.rehearse(
         TRAIN_PY,
         tomli_w.dumps(rehearsal),
         Path(cfg.log_dir),
         meanwhile=meanwhile,
-        n_workers=n_workers if cfg.train.compile else 1,  # The compiler's cache tells the GPUs of a machine apart.
-        until_evaluated=cfg.train.compile,
+        n_workers=n_workers if takes_step else 1,  # Each GPU has its own memory, and its own compiled kernels.
+        until_evaluated=takes_step,
     )
 
 
-@contextmanager
-def new_notes() -> Generator[Notes]:
-    with temporary_directory() as directory:
-        yield Notes(directory)
+def wait_for_memory(settings: Table, run: RunFacts, n_workers: int, *, report: Callable[[str], object]) -> bool:
+    """Rehearse a step until the GPUs have room for it. Raises a ValueError if it fails for another reason.
 
+    Return whether that took a wait. If not, the run may need more memory than a rehearsal, which no wait would mend.
 
-@contextmanager
-def temporary_directory() -> Generator[Path]:
-    """Yield a new directory that lasts as long as the block, however many days that is."""
-    with tempfile.TemporaryDirectory(prefix="decent-join-") as directory:
-        # systemd removes old files from /tmp, but leaves a locked directory alone.
-        descriptor = os.open(directory, os.O_RDONLY)
+    Args:
+        report: is called about once a second, with the reason why this machine does not train.
+    """
+    logger.info("Trying a step on this machine alone, to see whether its GPU has room")
+    has_waited = False
+    while True:
         try:
-            with suppress(OSError):  # Not every file system has locks.
-                fcntl.flock(descriptor, fcntl.LOCK_SH)
-            yield Path(directory)
-        finally:
-            os.close(descriptor)
+            rehearse(settings, run, n_workers, meanwhile=partial(report, _SHORTAGE), takes_step=True)
+            return has_waited
+        except LacksMemory:
+            if not has_waited:
+                logger.warning(f"This machine tries again every {MEMORY_RETRY_S} s, until Ctrl-C: {_SHORTAGE}")
+            has_waited = True
+
+        for _ in range(MEMORY_RETRY_S):
+            report(_SHORTAGE)
+            time.sleep(1)
+
+
+@contextmanager
+def new_notes(log_dir: Path | None = None) -> Generator[Notes]:
+    with admission.scratch_directory(log_dir or Path(tempfile.gettempdir())) as directory:
+        yield Notes(directory)

@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.lab, pytest.mark.slow, pytest.mark.fault]
 
 FIRST_ADDRESS = "10.88.0.11"
 STATUS = shlex.join([sys.executable, str(ROOT / "scripts/status.py"), FIRST_ADDRESS, "--watch", "--json"])
-N_STEPS = 2000
+N_STEPS = 3000
 SETTINGS = (
     f"log.run_name=ours train.n_steps={N_STEPS} train.backend=diloco train.streaming=true train.optim.name=muon "
     "train.optim.accum_steps=1 train.global_batch_size=200 train.context_length=4 log.interval=1 "
@@ -73,6 +73,10 @@ class Owner:
         self.first.wait_for(is_shown, timeout_s=600)
         print({key: value for key, value in rows[0].items() if value and key not in ("id", "address")}, flush=True)
         return rows[0]
+
+    def wait_for_return(self, host):
+        self.wait_for_status(host, lambda row: not is_outside(row))
+        self.wait_for_members(5)
 
     def wait_for_members(self, n_members):
         self.first.wait_for_training(n_members, n_steps=3)
@@ -139,7 +143,7 @@ def drop_the_link_twice(owner, lab):
 
     owner.train_undisturbed("It waits outside", 20)
     with owner.stretch("It is checked, and returns"):
-        owner.wait_for_members(5)
+        owner.wait_for_return("node2")
 
 
 def produce_nans(owner, machine):
@@ -151,7 +155,7 @@ def produce_nans(owner, machine):
     (machine.directory / "glitch").unlink()
     owner.train_undisturbed("It waits outside", 20)
     with owner.stretch("It is checked, and returns"):
-        owner.wait_for_members(5)
+        owner.wait_for_return("node3")
 
 
 def break_the_workers(owner, machine):
@@ -161,7 +165,9 @@ def break_the_workers(owner, machine):
         assert "model" in owner.wait_for_status("node4", is_outside)["reason"]
         owner.wait_for_members(4)
 
-    owner.train_undisturbed("It stays outside", 150)  # That includes the check before its return.
+    with owner.stretch("It waits outside, and fails its check"):
+        owner.wait_for_status("node4", lambda row: row["state"] == "refused")
+    assert owner.stretches[-1].n_restarts == 0
 
 
 @pytest.mark.timeout(3600)

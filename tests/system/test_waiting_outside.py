@@ -1,6 +1,7 @@
 """`decent join` with a member that is alive but unwell, as `decent status` shows it, on an emulated network."""
 
 import json
+import re
 import subprocess
 import sys
 import time
@@ -66,8 +67,12 @@ def test_flapping_link_waits_outside_and_the_owner_can_overrule_that(launcher, t
         friend.wait_for(lambda: "stay outside for" in friend.output)
         first.wait_for_training(1, n_steps=60)
         assert first.starts == [2, 1, 2, 1]
-        assert states(friend)["node1"] == ("outside", "it stopped responding")
-        assert "waits outside for 2 min: it stopped responding" in (first.directory / "log/ours/train.log").read_text()
+        cause = "the link between node0 and node1 was lost"
+        assert states(friend)["node1"] == ("outside", cause)
+        assert re.search(rf"waits outside for \d+ min: {cause}", (first.directory / "log/ours/train.log").read_text())
+        for machine in (first, friend):
+            assert f"decent status {FIRST_ADDRESS} --let-in node1` on node0" in machine.output
+            assert "has interrupted" not in machine.output
 
         assert status(friend, "--let-in", "node1").returncode == 2
         assert status(first, "--let-in", "node1").returncode == 0
@@ -90,7 +95,7 @@ def test_one_of_two_friends_who_lose_each_other_waits_outside(launcher, tmp_path
         [(outside, reason)] = [(host, why) for host, (state, why) in states(first).items() if state == "outside"]
         [other] = {"node1", "node2"} - {outside}
         assert f"lost contact with {other}" in reason
-        assert all(f"waits outside for 2 min: {reason}" in machine.output for machine in machines)
+        assert all(re.search(rf"waits outside for \d+ min: {reason}", machine.output) for machine in machines)
 
         # Without the route, it stays in the lobby.
         status(first, "--let-in", outside)
@@ -109,7 +114,7 @@ def test_machine_whose_workers_can_no_longer_start_waits_outside_and_gives_up(la
         state, reason = states(sound)["node2"]
         assert state == "outside"
         assert reason.startswith("its workers cannot start (train.py raised ModuleNotFoundError: ")
-        assert "node2 waits outside for 2 min: its workers cannot start" in sound.output
+        assert re.search(r"node2 waits outside for \d+ min: its workers cannot start", sound.output)
         assert "node1 has interrupted" not in first.output
 
         status(first, "--let-in", "node2")
@@ -118,6 +123,22 @@ def test_machine_whose_workers_can_no_longer_start_waits_outside_and_gives_up(la
         assert state == "refused"
         assert "ModuleNotFoundError" in reason
         assert first.starts == [3, 2]
+
+
+def test_machines_sit_out_a_lack_of_gpu_memory_and_restart_nobody_meanwhile(launcher, tmp_path):
+    with training(launcher, tmp_path, 2) as (_, (first, friend)):
+        for gamer, state in [(friend, "blocked"), (first, "starting")]:
+            n_starts = len(first.starts)
+            (gamer.directory / "full_gpu").touch()
+            gamer.wait_for(lambda gamer=gamer: "tries again every" in gamer.output)
+            row = (state, "its GPU is out of memory, which another program may hold")
+            gamer.wait_for(lambda row=row: row in states(first).values())
+
+            (gamer.directory / "full_gpu").unlink()
+            first.wait_for_training(2, after_start=n_starts)
+
+        assert first.starts == [2, 1, 2, 2]
+        assert "The run waits for node0: its GPU" in friend.output
 
 
 def test_loss_inside_the_rendezvous_costs_the_others_no_state(launcher, tmp_path):

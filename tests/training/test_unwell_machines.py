@@ -110,6 +110,7 @@ def test_fixed_shares_stay_but_the_status_shows_the_speeds(launcher, tmp_path):
     machines = [by_id[id_] for id_ in "abc"]
     assert [machine["share"] for machine in machines] == [1 / 3] * 3
     assert [machine["tokens_per_s"] for machine in machines] == pytest.approx([1.6, 0.16, 1.6], rel=0.1)
+    assert [machine["slows_the_run"] for machine in machines] == [False, True, False]
     assert all(0 < machine["loss"] < 6 for machine in machines)
 
 

@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.join.faults import Account, find_faults, find_unwell
+from decent.join.faults import Account, Fault, find_faults, find_unwell
 from decent.join.presence import Health
 
 
@@ -41,7 +41,9 @@ def cannot_reach(*others, **changes):
         pytest.param(3, {"m0": UNWELL, "m2": BROKEN}, {2}, id="an unwell first machine excuses no failure"),
         pytest.param(3, {"m1": {"is_leaving": True}}, set(), id="a member leaves during the start"),
         pytest.param(3, {"m1": cannot_reach(2), "m2": cannot_reach(1)}, {2}, id="of a pair, the newer one"),
-        pytest.param(3, {"m1": cannot_reach(2, n_faults=1), "m2": cannot_reach(1)}, {1}, id="or the same one again"),
+        pytest.param(
+            3, {"m1": cannot_reach(2, has_recent_fault=True), "m2": cannot_reach(1)}, {1}, id="or the same one again"
+        ),
         pytest.param(4, {"m1": cannot_reach(2, 3)}, {1}, id="one that reaches nobody"),
         pytest.param(4, {"m3": cannot_reach(1)}, {1}, id="one that hangs"),
         pytest.param(3, {"m2": cannot_reach(0)}, {0}, id="the first one hangs"),
@@ -54,11 +56,17 @@ def test_fault_is_found(n_machines, changes, at_fault):
 
 
 def test_cause_names_the_other_end_of_a_broken_connection():
-    assert find_faults(failed_round(3, m1=cannot_reach(2))) == {2: "its workers lost contact with m1"}
+    assert find_faults(failed_round(3, m1=cannot_reach(2))) == {2: Fault("its workers lost contact with m1")}
+
+
+@pytest.mark.parametrize("changes", [{"m1": LOST}, {"m0": cannot_reach(1)}, {"m1": cannot_reach(0)}])
+def test_two_machines_blame_their_link(changes):
+    link = Fault("the link between m0 and m1 was lost", is_shared=True)
+    assert find_faults(failed_round(2, **changes)) == {1: link}
 
 
 def test_unwell_member_ends_the_round_unless_the_first_machine_is_unwell_too():
-    assert find_unwell(failed_round(3, m2=UNWELL)) == {2: UNWELL["unwell_cause"]}
+    assert find_unwell(failed_round(3, m2=UNWELL)) == {2: Fault(UNWELL["unwell_cause"], is_lasting=True)}
     assert find_unwell(failed_round(3, m0=UNWELL, m2=UNWELL)) == {}
 
 
@@ -67,7 +75,7 @@ BYSTANDERS = st.lists(
         dict,
         has_peer_failure=st.booleans(),
         unreachable_ranks=st.frozensets(st.integers(0, 1)),
-        n_faults=st.integers(0, 5),
+        has_recent_fault=st.booleans(),
         entry_number=st.integers(0, 9),
     ),
     min_size=2,

@@ -5,9 +5,14 @@ from types import SimpleNamespace
 import pytest
 
 from decent.join.lobby import Visitor
-from decent.join.quarantine import PARDON_S, Quarantine
+from decent.join.quarantine import Quarantine
 
 BEN = Visitor(machine_id="ben")
+EVENING_S = 276 * 60  # the README's run on two machines
+
+# The seconds of an entry and of a drop at 124M parameters on 20 Mbit/s: for a machine that keeps its state, for one
+# that gets the model in int8 or in bfloat16, and with streaming.
+at_real_size = pytest.mark.parametrize(("entry_s", "drop_s"), [(25, 30), (80, 30), (128, 30), (140, 45)])
 
 
 @pytest.fixture
@@ -20,50 +25,84 @@ def quarantine(clock):
     return Quarantine(lambda: clock.now_s)
 
 
-def serve_faults(quarantine, clock, n_faults, *, sound_s=0):
-    """Return the minutes of each wait, if a machine is sound for sound_s after each of them."""
-    minutes = []
-    for _ in range(n_faults):
-        quarantine.record_fault(BEN, "it stopped responding")
+@pytest.fixture
+def take_part(quarantine, clock):
+    def take_part(entry_s, stay_s, drop_s, *, is_lasting=False):
+        """Let ben enter, train, drop out and sit out his wait. Return the seconds of that wait."""
+        for elapsed_s in (entry_s, stay_s):
+            clock.now_s += elapsed_s
+            quarantine.record_progress([BEN])
+
+        # The fault is found in the middle of the drop, before the others restart.
+        clock.now_s += drop_s / 2
+        quarantine.record_fault(BEN, "it stopped responding", is_lasting=is_lasting)
         exclusion = quarantine.exclusion("ben")
-        wait_s = exclusion.remaining_s if exclusion else 0
-        minutes.append(wait_s / 60)
+        clock.now_s += drop_s / 2
+        quarantine.record_progress([])
 
-        clock.now_s += wait_s
-        assert quarantine.exclusion("ben") is None
-        clock.now_s += sound_s
-    return minutes
+        while quarantine.exclusion("ben"):
+            clock.now_s += 1
+            quarantine.record_progress([])
+        return exclusion.remaining_s if exclusion else 0
+
+    return take_part
 
 
-def test_wait_grows_from_the_second_fault_on(quarantine, clock):
-    assert serve_faults(quarantine, clock, 7) == [0, 2, 8, 32, 120, 120, 120]
-    assert quarantine.count_exclusions("ben") == 6
+@at_real_size
+@pytest.mark.parametrize("outage_s", [0, 180])
+def test_friend_who_drops_every_half_hour_is_hardly_kept_waiting(
+    take_part, quarantine, clock, entry_s, drop_s, outage_s
+):
+    waited_s = 0
+    while clock.now_s < EVENING_S:
+        until_drop_s = -(clock.now_s + entry_s) % 1800
+        waited_s += take_part(entry_s, until_drop_s, drop_s)
+        clock.now_s += outage_s
+        quarantine.record_progress([])
+    assert waited_s <= 0.05 * EVENING_S
+
+
+@at_real_size
+@pytest.mark.parametrize("stay_s", [0, 60, 300, 600, 1000])
+def test_friend_who_keeps_dropping_costs_the_others_at_most_a_fifth(take_part, clock, entry_s, drop_s, stay_s):
+    standstill_s = 0
+    while clock.now_s < EVENING_S:
+        take_part(entry_s, stay_s, drop_s)
+        standstill_s += entry_s + drop_s
+    assert standstill_s <= 0.2 * EVENING_S
+
+
+def test_wait_follows_the_last_cost_and_does_not_grow(take_part, quarantine):
+    assert [take_part(entry_s, 10, 10) for entry_s in (90, 90, 90, 40, 2)] == [0, 500, 500, 250, 120]
+    assert quarantine.count_exclusions("ben") == 4
     assert quarantine.exclusion("cat") is None
 
 
-def test_rare_faults_cost_no_wait(quarantine, clock):
-    assert serve_faults(quarantine, clock, 5, sound_s=PARDON_S) == [0] * 5
-    assert quarantine.machines() == []
+def test_only_a_stay_of_five_times_the_cost_makes_up_for_a_fault(take_part):
+    assert [take_part(80, stay_s, 20) for stay_s in (0, 501, 499, 499)] == [0, 0, 500, 500]
 
 
-def test_sound_hours_shorten_the_next_wait(quarantine, clock):
-    serve_faults(quarantine, clock, 4)
-    clock.now_s += 2 * PARDON_S
-    assert serve_faults(quarantine, clock, 1) == [8]
+def test_long_hang_is_a_cost_and_no_stay(take_part):
+    assert [take_part(10, 200, drop_s) for drop_s in (10, 1200)] == [0, 5 * (10 + 600)]
 
 
-def test_lasting_fault_is_no_accident(quarantine):
-    quarantine.record_fault(BEN, "its gradients are not finite", is_lasting=True)
-    assert quarantine.exclusion("ben").describe() == "for 2 min: its gradients are not finite"
+def test_lasting_fault_is_no_accident(take_part):
+    assert [take_part(80, EVENING_S, 20, is_lasting=True) for _ in range(2)] == [450, 500]
 
 
-def test_owner_overrules_the_clock_in_both_directions(quarantine, clock):
+def test_first_machines_standstill_lengthens_no_wait(take_part, quarantine, clock):
+    clock.now_s += 3600
+    quarantine.excuse_standstill()
+    assert take_part(2, 0, 2, is_lasting=True) == 120
+
+
+def test_owner_overrules_the_clock_in_both_directions(take_part, quarantine, clock):
     quarantine.put_out(BEN)
-    clock.now_s += 100 * PARDON_S
+    clock.now_s += 100 * EVENING_S
     assert quarantine.exclusion("ben").remaining_s is None
 
     quarantine.record_fault(BEN, "it stopped responding", is_lasting=True)
     quarantine.let_in(BEN)
     assert quarantine.exclusion("ben") is None
     assert quarantine.count_exclusions("ben") == 2  # So it is checked again.
-    assert serve_faults(quarantine, clock, 1) == [0]
+    assert take_part(1, 0, 1) == 0

@@ -147,7 +147,7 @@ def test_killed_command_is_dropped_without_a_timer_and_one_that_lives_is_awaited
     assert not asked.done()
 
     assert [future.result(timeout=30).world_size for future in (group.ask("a"), asked)] == [2, 2]
-    assert [group.quarantine.count_faults(name) for name in "ab"] == [0, 1]
+    assert [group.quarantine.recent_fault(name) for name in "ab"] == ["", "it stopped responding"]
 
 
 def test_member_that_vanishes_while_the_workers_start_ends_the_round(group):
@@ -221,7 +221,8 @@ def test_second_failure_sends_a_machine_outside_and_all_screens_say_why(group, l
 
     b.report_health(own_failure="its workers failed")
     sit_out(group, "b", "a")
-    assert logged[-3:] == ["b waits outside for 2 min: its workers failed"] * 3
+    assert logged.count("b waits outside for 2 min: its workers failed") == 3
+    assert sum("--let-in b` on first" in line for line in logged) == 3
     assert [visitor.host for visitor in group.quarantine.machines()] == ["b"]
 
 
@@ -230,7 +231,7 @@ def test_unreachable_rank_is_traced_to_its_machine(group):
     group.begin_round("a", "b")
     b.report_health(has_peer_failure=True, unreachable_ranks=(3, 99))
     group.begin_round("a", "b")
-    assert group.quarantine.last_cause("a") == "its workers lost contact with b"
+    assert group.quarantine.recent_fault("a") == "its workers lost contact with b"
 
 
 def test_unwell_member_ends_the_round_but_not_an_evaluation(group):
@@ -258,7 +259,7 @@ def test_losing_all_members_together_counts_against_none_of_them(group, logged):
     for member in (a, b):
         member.stop(has_left=False)
     assert group.begin_round() == [(0, 1)]
-    assert [group.quarantine.count_faults(name) for name in "ab"] == [0, 0]
+    assert [group.quarantine.recent_fault(name) for name in "ab"] == ["", ""]
     assert "it lost all other machines at once" in logged[-1]
 
 
@@ -270,4 +271,31 @@ def test_silence_that_has_failed_the_workers_counts_even_if_the_member_is_back_i
 
     first.report_health(has_peer_failure=True)
     assert group.begin_round("a", "b") == [(0, 3), (1, 3), (2, 3)]
-    assert group.quarantine.last_cause("a") == "it stopped responding"
+    assert group.quarantine.recent_fault("a") == "it stopped responding"
+
+
+def test_cost_is_the_time_between_steps(group):
+    now_s = 0
+    group.quarantine = Quarantine(lambda: now_s)
+    first, _, b = three_in_a_round(group)
+    group.attempts["first"].enter(Phase.TRAINING)
+
+    # The entry takes 80 s. After the second step, the workers hang for 30 s.
+    for elapsed_s, step in [(80, 1), (5, 2), (30, 2)]:
+        now_s += elapsed_s
+        group.attempts["first"].report_pace({"step": step})
+        first.num_nodes_waiting()
+
+    b.report_health(unwell_cause="its gradients are not finite")
+    sit_out(group, "b", "a")
+    assert group.quarantine.exclusion("b").remaining_s == 5 * (80 + 30)
+
+
+def test_first_machine_that_holds_up_the_run_says_why_once_on_every_screen(group, logged):
+    first, a, b = three_in_a_round(group)
+    for _ in range(2):
+        first.hold_up("its GPU is full")
+        assert [a.num_nodes_waiting(), b.num_nodes_waiting()] == [1, 1]
+
+    assert group.begin_round("a", "b") == [(0, 3), (1, 3), (2, 3)]
+    assert logged == ["The run waits for first: its GPU is full"] * 3
