@@ -8,7 +8,9 @@ must agree on such a reference:
     "auto" has timed a step                  its choice                        the first codec's
     resuming with the same settings          the saved one                     the saved state
     resuming otherwise, or a new layout      the saved one, or the first       the mean of all ranks
-    other members                            the saved one, or the first       zero, which costs no transfer
+    other members, or a new split            the saved one, or the first       zero, which costs no transfer
+
+From zero, int1 mixes only once its reference has converged: see codecs/int1.py.
 """
 
 import torch
@@ -133,10 +135,11 @@ class ActiveCodec:
 
     def _keep_choice(self, codecs: list[torch.dtype | None], fragments: int | None) -> None:
         """Start over, and let "auto" continue with an earlier choice. `codecs` is empty if that no longer applies."""
-        self._start_over()
         if self._args.requested.is_auto and codecs and fragments is not None:
             self._switch_to(codecs[0])
             self._tuner.start_over(fragments)
+        else:
+            self._start_over()
 
     def _start_over(self) -> None:
         """Return to the state of a new wrapper: the first codec, and nothing chosen by "auto"."""
