@@ -1,6 +1,7 @@
 """The blocking collectives over all ranks' replicas, which take long on a slow link and so are used rarely."""
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 
 import torch
@@ -14,6 +15,8 @@ from decent.replica.guards import require_lockstep
 
 COLLECTIVE_NUMEL = 2**22  # On a GPU, timeout_s applies to pieces of this size, so a slow link is not taken for a hang.
 
+TakeMean = Callable[[Tensor, float], None]  # replaces a tensor with its mean, given this rank's weight
+
 
 @dataclass
 class Averager:
@@ -22,6 +25,7 @@ class Averager:
     weights: Sequence[float]  # how much each rank counts; they average to 1
     device: torch.device
     timeout_s: float | None
+    _replacement: TakeMean | None = None
 
     def mean_(self, tensors: Sequence[Tensor], activity: str) -> None:
         """Replace each tensor with its weighted mean over all ranks. A collective, for which all name one activity."""
@@ -32,14 +36,27 @@ class Averager:
         if ranks_agree:  # as before the first step
             return
 
+        take_mean_ = self._replacement or self._all_reduce_
         for tensor in tensors:
-            staged = tensor.to(transport_device(tensor.device))
-            for piece in _pieces(staged):
-                piece.mul_(self.weights[dist.get_rank()])
-                wait_for_work(dist.all_reduce(piece, async_op=True), piece.device, self.timeout_s)
-                piece.div_(dist.get_world_size())
-            if staged is not tensor:
-                tensor.copy_(staged)
+            take_mean_(tensor, self.weights[dist.get_rank()])
+
+    @contextmanager
+    def using(self, take_mean_: TakeMean) -> Generator[None]:
+        """Replace the all-reduce inside the block."""
+        self._replacement = take_mean_
+        try:
+            yield
+        finally:
+            self._replacement = None
+
+    def _all_reduce_(self, tensor: Tensor, weight: float) -> None:
+        staged = tensor.to(transport_device(tensor.device))
+        for piece in _pieces(staged):
+            piece.mul_(weight)
+            wait_for_work(dist.all_reduce(piece, async_op=True), piece.device, self.timeout_s)
+            piece.div_(dist.get_world_size())
+        if staged is not tensor:
+            tensor.copy_(staged)
 
     def open_connections(self, talk: Callable[[], object]) -> None:
         """Run collectives that use connections for the first time, on the module's device and under the timeout."""

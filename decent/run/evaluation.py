@@ -82,7 +82,7 @@ def until_stop_requested(batches: Iterable[Batch], run: Run, steps_done: int, ev
     A rank asks once in `every` batches. That is a collective, so all ranks must ask equally often.
     """
     for index, batch in enumerate(batches):
-        if index % every == 0:
+        if run.evaluator.is_interruptible and index % every == 0:
             should_stop = run.stop.agreed(steps_done)
             if should_stop:
                 return

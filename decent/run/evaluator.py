@@ -24,12 +24,14 @@ class Evaluator:
     Attributes:
         saved_setup: the setup of the evaluations before this process's start.
         is_due_at_start: whether the model must be evaluated before this process's first step. resume() decides it.
+        is_interruptible: whether a signal may end the current evaluation.
     """
 
     def __init__(self, world: World, cfg: Config, log: RunLog, cursor: DataCursor) -> None:
         self.best_model = BestModel(world, cfg, log.run_dir, log.gpt)
         self.saved_setup = log.eval_setup
         self.is_due_at_start = False
+        self.is_interruptible = True
 
         self._world = world
         self._cfg = cfg

@@ -1,12 +1,13 @@
 """Evaluating on slow links, where the exact mean of the workers' models takes five minutes for GPT-2.
 
 An evaluation scores that mean only if runtime_model.is_mean_affordable() says so, or if it may be the last one.
-Otherwise each machine scores what it already holds.
+Otherwise each machine scores what it already holds. If the last mean is slow, it is sent in float16.
 """
 
 import math
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
+from functools import partial
 
 from loguru import logger
 from torch import Tensor
@@ -14,18 +15,20 @@ from torch import Tensor
 from decent.backend import Backend, EvaluatesLocally, Scored
 from decent.errors import FaultyDevice
 from decent.join.attempt import Attempt, Phase
+from decent.join.worker.slow_mean import mean_over_machines_
 from decent.ranks.connection import Connection
 from decent.ranks.world import World
+from decent.replica.base import Replica
 from decent.run import Config
 from decent.run.data_position import DataCursor
 from decent.run.evaluator import Evaluator
 from decent.run.reporting.run_log import RunLog
-from decent.runtime_model import is_mean_affordable
+from decent.runtime_model import SLOW_AVERAGING_S, is_mean_affordable
 
-SLOW_AVERAGING_S = 60  # An evaluation that sends for longer counts as slow.
+_NOTICEABLE_AVERAGING_S = 10  # A mean that takes longer shows its progress.
 
 _SCORED_MODELS: dict[Scored, str] = {
-    "mean": "the exact mean of the workers' models",
+    "mean": "the mean of the workers' models",
     "global": "DiLoCo's global parameters, because averaging the models would take too long; the last scores the mean",
     "replicas": "each worker's own replica, because averaging them would take too long; the last scores their mean",
 }
@@ -44,9 +47,8 @@ class JoinedEvaluator(Evaluator):
         return self._averaging_s > SLOW_AVERAGING_S
 
     def decide_on_mean(self, step: int) -> bool:
-        """Return whether the evaluation after this step scores the exact mean of the models. A collective."""
-        may_be_last = step >= self._cfg.train.n_steps or self._early_stopping.is_exhausted(step)
-        if may_be_last or step == 0 or not self._averaging_s:  # At step 0 the models are equal.
+        """Return whether the evaluation after this step scores the mean of the models. A collective."""
+        if self._may_be_last(step) or step == 0 or not self._averaging_s:  # At step 0 the models are equal.
             return True
 
         # The ranks' timings differ, so rank 0 decides.
@@ -58,10 +60,14 @@ class JoinedEvaluator(Evaluator):
         takes_mean = self.decide_on_mean(step)
         if takes_mean or not isinstance(model, EvaluatesLocally):
             self._set_scored(step, "mean")
-            with self.averaging(step), model.averaged():
+            # A signal would throw away a mean that was expensive, or that all machines need as the run's result.
+            is_result = self._may_be_last(step) and self._averaging_s > 0
+            self.is_interruptible = not (is_result or self._is_noticeable(step))
+            with self.averaging(step), self._averaged(model, step):
                 yield model.consensus_distance()
             return
 
+        self.is_interruptible = True
         consensus_distance = model.estimate_consensus_distance()
         with model.unaveraged() as scored:
             self._set_scored(step, scored)
@@ -72,7 +78,7 @@ class JoinedEvaluator(Evaluator):
         """Announce a slow evaluation, and keep `decent join` from restarting the workers for a newcomer meanwhile."""
         takes_long = self.is_slow and step > 0  # At step 0 the models are equal.
         if takes_long:
-            minutes = self._averaging_s / 60
+            minutes = self._averaging_s / 60 * (0.5 if self._sends_float16(step) else 1)
             logger.info(f"Evaluating: averaging the models takes about {minutes:.0f} min, and delays a Ctrl-C too")
             self._attempt.enter(Phase.EVALUATING)
         try:
@@ -98,6 +104,20 @@ class JoinedEvaluator(Evaluator):
             cause = "its loss in an evaluation was not finite, although that of other machines was"
             self._attempt.report_unwell(cause)
             raise FaultyDevice(cause)
+
+    def _averaged(self, model: Backend, step: int) -> AbstractContextManager[None]:
+        if isinstance(model, Replica) and self._is_noticeable(step):
+            return model.averaged_by(partial(mean_over_machines_, self._world, in_float16=self._sends_float16(step)))
+        return model.averaged()
+
+    def _may_be_last(self, step: int) -> bool:
+        return step >= self._cfg.train.n_steps or self._early_stopping.is_exhausted(step)
+
+    def _is_noticeable(self, step: int) -> bool:
+        return self._averaging_s > _NOTICEABLE_AVERAGING_S and step > 0
+
+    def _sends_float16(self, step: int) -> bool:
+        return self.is_slow and self._may_be_last(step)
 
     def _set_scored(self, step: int, scored: Scored) -> None:
         if scored != self._log.scored:
