@@ -8,6 +8,7 @@ from torch import nn
 
 from decent import DecentDP, World
 from decent.codecs.base import INT1
+from decent.codecs.reference import SignRounding
 from decent.gossip.autotune import CodecChooser
 from decent.run.checkpoint import transfer
 from decent.run.checkpoint.format import Handover
@@ -38,6 +39,22 @@ def test_only_trainable_parameters_are_rounded_and_only_receivers_change():
         for p in expected.parameters():
             p.data = p.data.bfloat16().float() if p.requires_grad else p.data
     torch.testing.assert_close(module.state_dict(), expected.state_dict(), rtol=0, atol=0)
+
+
+@in_workers(2)
+def test_matrices_of_any_size_arrive_within_half_a_step_of_int8():
+    world = World.from_env()
+    world = replace(world, sharers=(world.rank,))
+    module = make_module(seed=world.rank)
+    transfer.send_weights_(world, module, Handover(donors=(1,), receivers=(0,)), replacements={}, in_int8=True)
+
+    for found, sent in zip(module.parameters(), make_module(seed=1).parameters(), strict=True):
+        if world.rank == 1 or not sent.requires_grad:
+            assert torch.equal(found, sent)
+        elif sent.ndim == 1:
+            assert torch.equal(found, sent.bfloat16().float())
+        else:
+            assert 0 < (found - sent).abs().max() < sent.abs().max() / 250
 
 
 def choose_int1(chooser, pace, choose=CodecChooser.choose):
@@ -71,3 +88,53 @@ def test_replicas_far_apart_reach_their_weighted_mean_with_every_codec():
             torch.testing.assert_close(model.module.weight, mean, rtol=0, atol=1e-4)
         distance = (model.module.weight - mean).square().mean().sqrt().item()
         assert distance < max_distance, f"{comm_dtype}: {distance}"
+
+
+def rejoined(replicas, shares, comm_dtype):
+    model = DecentDP(nn.Linear(96, 64, bias=False).double(), "ring", comm_dtype=comm_dtype)
+    model.module.load_state_dict({"weight": replicas[World.from_env().rank]})
+    model.rejoin({}, step=7, has_newcomers=True)
+    model.weigh(shares)
+    return model
+
+
+def close_replicas(n):
+    noise = torch.randn(n + 1, 64, 96, generator=torch.Generator().manual_seed(0), dtype=torch.float64)
+    return noise[0] + 1e-3 * noise[1:]
+
+
+@in_workers(2)
+def test_int1_does_not_push_close_replicas_apart_after_a_change_of_members():
+    for comm_dtype in ("int1", "auto"):
+        model = rejoined(close_replicas(2), (2, 1), comm_dtype)
+        distances = []
+        with patch.object(CodecChooser, "choose", choose_int1):
+            for _ in range(60):
+                model.mix()
+                model.exchange()
+                distances.append(model.consensus_distance())
+
+        assert max(distances) < 1.01 * distances[0]
+        assert distances[-1] < distances[0] / 2
+
+
+@in_workers(3)
+def test_bisecting_int1_follows_the_dense_reference_also_across_a_resume():
+    shares = (3, 2, 1)
+    replicas = close_replicas(3)
+    model = rejoined(replicas, shares, "int1")
+    expected = replicas.flatten(1)
+    rounding = SignRounding(model.topology, torch.zeros_like(expected), bisects=True)
+
+    model.mix()
+    for step in range(8, 62):
+        model.exchange()
+        if step == 11:
+            state = model.training_state()
+            model.wait()
+            model = DecentDP(nn.Linear(96, 64, bias=False).double(), "ring", comm_dtype="int1", shares=shares)
+            model.load_training_state(state)
+        model.mix()
+        expected = rounding.average(expected, slice(None), step)
+
+    torch.testing.assert_close(model.module.weight.flatten(), expected[World.from_env().rank], rtol=0, atol=1e-8)

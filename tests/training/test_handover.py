@@ -6,12 +6,13 @@ import shutil
 import pytest
 import torch
 
+from decent.codecs.int8 import AbsmaxInt8
 from decent.join.history import History
 from decent.run.checkpoint.format import checkpoint_name
-from decent.run.checkpoint.handover import MAX_MISSED_STEPS, WARMUP_STEPS
+from decent.run.checkpoint.handover import MAX_MISSED_STEPS, MAX_MISSED_STEPS_ON_SLOW_LINK, WARMUP_STEPS
 from tests.support.checkpoints import assert_equal, assert_means
 from tests.support.faults import CRASH, at_call, on_rank
-from tests.support.friends import Friends
+from tests.support.friends import SLOW_LINK, Friends, disk
 from tests.support.launcher import ROOT
 from tests.support.samples import FILES, write_corpus
 
@@ -37,10 +38,15 @@ def assert_kept(started, saved):
     assert_equal(started.state["optimizer"], saved["optimizer"])
 
 
-def assert_received(started, donor_model):
-    assert_equal(dict(started.state["model"]), {name: x.bfloat16().float() for name, x in donor_model.items()})
+def assert_received(started, donor_model, n_bytes=1):
+    def rounded(x):
+        if n_bytes == 1 and x.ndim > 1:
+            return AbsmaxInt8().decode(AbsmaxInt8().encode(x)).view_as(x)
+        return x.bfloat16().float()
+
+    assert_equal(dict(started.state["model"]), {name: rounded(x) for name, x in donor_model.items()})
     assert not any(state["exp_avg"].any() for state in started.state["optimizer"].values())
-    assert 2 < started.bytes_per_parameter < 2.3
+    assert n_bytes < started.bytes_per_parameter < n_bytes + 0.3
 
 
 def test_leave_and_early_return_move_no_model(friends):
@@ -55,7 +61,7 @@ def test_leave_and_early_return_move_no_model(friends):
     assert max(rank.bytes_per_parameter for rank in started) < 0.3
 
 
-def test_newcomers_get_two_bytes_per_parameter_from_different_donors_and_warm_up(friends):
+def test_newcomers_get_one_byte_per_parameter_from_different_donors_and_warm_up(friends):
     a, d, b, e = friends.train("adbe", until=6)
     assert_received(d, a.state["model"])
     assert_received(e, b.state["model"])
@@ -69,6 +75,42 @@ def test_newcomers_get_two_bytes_per_parameter_from_different_donors_and_warm_up
         [path] = friends.directory.glob(f"{machine}/ours/checkpoint/step-*07/worker-*.pt")
         learning_rates.append(torch.load(path)["parts"]["optimizer"]["param_groups"][1]["lr"])
     assert learning_rates == pytest.approx([1e-2, 1e-2 * 3 / WARMUP_STEPS])
+
+
+@pytest.mark.parametrize("key", ["init_from", "checkpoint"])
+def test_newcomer_to_a_run_from_a_trained_model_gets_bfloat16(launcher, three_at_step_4, tmp_path, key):
+    friends = Friends(launcher, tmp_path)
+    friends.train("a", f"{key}={three_at_step_4}/a/ours", until=5)
+    a, b = friends.train("ab", until=6)
+    assert_received(b, a.state["model"], n_bytes=2)
+
+
+def test_machine_may_miss_more_steps_on_a_slow_link(friends):
+    slow_link = SLOW_LINK.replace("2e4", "2e3")
+    step = 4 + MAX_MISSED_STEPS_ON_SLOW_LINK
+    friends.train("a", until=step - 1)
+    friends.train("a", until=step)  # This start must not forget the one that b has left.
+
+    _, b = friends.train("ab", until=step + 1, first=slow_link)
+    assert_kept(b, *friends.saved("b", 4))
+    a, c = friends.train("ac", until=step + 2, first=slow_link)
+    assert_received(c, a.state["model"])
+
+
+@pytest.mark.parametrize("averaging_s", [1, 20, 1000])
+def test_last_mean_outlasts_a_signal_and_is_rounded_only_if_it_is_slow(friends, averaging_s):
+    estimate = f"import decent.join.worker.evaluator as e\ne.estimate_averaging_s = lambda *_: {averaging_s}\n"
+    ctrl_c = on_rank(1, at_call(1, "DecentDP.consensus_distance", "os.kill(os.getpid(), signal.SIGINT)"))
+    friends.train("abc", "log.eval_steps=9", until=6, first=estimate + ctrl_c)
+
+    best, *others = (disk(friends, machine)[1] for machine in "abc")
+    assert best["step"] == 6
+    for other in others:
+        assert_equal(best["model"], other["model"])
+
+    assert all(torch.equal(x, x.half().float()) for x in best["model"].values()) == (averaging_s == 1000)
+    assert all(("part of the mean" in errors) == (averaging_s > 1) for errors in friends.run.errors)
+    assert "Sending the run's best model" not in friends.run.errors[0]
 
 
 def test_newest_state_wins_although_the_first_machine_has_an_old_one(friends):
@@ -181,7 +223,7 @@ normal_ = torch.nn.init.normal_
 torch.nn.init.normal_ = lambda x, mean=0, std=1, **_: normal_(x, mean, 1.001 * std)
 """
     a, b = Friends(launcher, tmp_path).train("ab", until=3, first=on_rank(1, other_build))
-    assert_received(b, a.state["model"])
+    assert_received(b, a.state["model"], n_bytes=2)
     assert_equal(a.state["model"], b.state["model"])
 
 
@@ -213,7 +255,7 @@ def test_streaming_sends_the_global_parameters_to_a_newcomer_and_nothing_after_a
         name: values.view_as(x)
         for (name, x), values in zip(a.state["model"].items(), z[: sum(sizes)].split(sizes), strict=True)
     }
-    assert_received(c, z_by_name)
+    assert_received(c, z_by_name, n_bytes=2)
     assert_kept(a, *friends.saved("a", 14))
     assert max(a.bytes_per_parameter, b.bytes_per_parameter) < 0.3
 

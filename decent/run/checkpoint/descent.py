@@ -23,6 +23,7 @@ from decent.run.checkpoint.starts import HandoverStart, Start
 LastSteps = dict[str, int]  # the ids of starts, oldest first, each with the last step that it has contributed
 
 MAX_MISSED_STEPS = 10  # A replica that is behind pulls the others back, by its weight times the steps it has missed.
+MAX_MISSED_STEPS_ON_SLOW_LINK = 50  # There, sending the model costs steps too.
 MAX_STARTS = 200
 
 _ROOT = "none"  # stands among the starts for the step at which the run began. All runs have it, so it relates none.
@@ -85,7 +86,8 @@ class Descent:
         if not hands_over:
             return replace(self, starts=starts, recent_starts={})
 
-        recent_starts = {id_: last for id_, last in self.recent_starts.items() if last >= step - MAX_MISSED_STEPS}
+        oldest_step = step - MAX_MISSED_STEPS_ON_SLOW_LINK
+        recent_starts = {id_: last for id_, last in self.recent_starts.items() if last >= oldest_step}
         return replace(self, starts=starts, recent_starts={**recent_starts, start: step})
 
     @property

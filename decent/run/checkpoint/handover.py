@@ -6,7 +6,7 @@ disk, and each machine starts from whatever it has:
     its own checkpoint is     it starts from                                                     bytes per parameter
     the newest                its own parameters and optimizer state, and may be a donor         0
     a few steps behind        its own too                                                        0
-    older, or missing         a donor's parameters in bfloat16, a fresh optimizer and a warmup   2
+    older, or missing         a donor's rounded parameters, a fresh optimizer and a warmup       1 or 2
 
 scripts/lab/membership.py measures what this costs in loss, and docs/results/membership.md has the results.
 """
@@ -17,20 +17,40 @@ from typing import Any
 
 from loguru import logger
 
+from decent.ranks.connection import Connection
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.checkpoint import storage
-from decent.run.checkpoint.descent import MAX_MISSED_STEPS, Descent, find_last_common_step
+from decent.run.checkpoint.descent import (
+    MAX_MISSED_STEPS,
+    MAX_MISSED_STEPS_ON_SLOW_LINK,
+    Descent,
+    find_last_common_step,
+)
 from decent.run.checkpoint.format import CheckpointIndex, DamagedCheckpoint, Handover, WorkerState
 from decent.run.checkpoint.starts import HandoverStart
 
 WARMUP_STEPS = 20  # of a fresh optimizer's learning rate
+SLOW_TRANSFER_S = 30  # for one byte per parameter
 
 
-def missed_steps_limit(cfg: Config) -> int:
+def missed_steps_limit(cfg: Config, slowest: Connection | None = None) -> int:
     """Return how many steps a machine may have missed and still keep its state."""
     # Survivors of a crash may be one step apart. After more, repairing streaming's outer state costs more than a model.
-    return 1 if cfg.train.backend_facts.streams else MAX_MISSED_STEPS
+    if cfg.train.backend_facts.streams:
+        return 1
+
+    n_parameters = cfg.model.n_parameters(cfg.train.context_length)
+    is_transfer_slow = slowest is not None and n_parameters / slowest.bytes_per_s > SLOW_TRANSFER_S
+    return MAX_MISSED_STEPS_ON_SLOW_LINK if is_transfer_slow else MAX_MISSED_STEPS
+
+
+def allows_int8(cfg: Config, saved: CheckpointIndex) -> bool:
+    """Return whether training will repair a model that is sent in int8. Fine-tuning's small updates would not."""
+    is_second_stage = bool(cfg.init_from) or saved.about["data_position"]["stage"] > 0
+    is_branch = Descent.of(saved).first_step > 0
+    has_steps_left = saved.step < cfg.train.n_steps
+    return cfg.train.backend_facts.gossips and has_steps_left and not (is_second_stage or is_branch)
 
 
 def count_missed_steps(own: CheckpointIndex, newest: CheckpointIndex) -> float:

@@ -41,7 +41,7 @@ def load_start_(
             _log_mean(start, world, cfg)
             model.resume_exchange(nothing_in_flight(step))
         case HandoverStart():
-            _hand_over_(start, model, world)
+            _hand_over_(start, model, world, cfg)
 
     if continues:
         n_steps = cfg.train.n_steps
@@ -78,7 +78,7 @@ def _load_per_rank_state_(start: ExactStart, model: Backend, world: World, cfg: 
     return measurements
 
 
-def _hand_over_(start: HandoverStart, model: Backend, world: World) -> None:
+def _hand_over_(start: HandoverStart, model: Backend, world: World, cfg: Config) -> None:
     """Send the model to the ranks that have none, and let the backend continue among the new members."""
     backend = as_rejoinable(model)
     in_flight = start.state.get("in_flight", {})
@@ -92,7 +92,9 @@ def _hand_over_(start: HandoverStart, model: Backend, world: World) -> None:
         logger.info("This machine continues from its own parameters and optimizer state")
 
     if start.handover.receivers:
-        transfer.send_weights_(world, model.module, start.handover, backend.weights_for_newcomer(in_flight))
+        replacements = backend.weights_for_newcomer(in_flight)
+        in_int8 = start.is_of_this_run and handover.allows_int8(cfg, start.saved)
+        transfer.send_weights_(world, model.module, start.handover, replacements, in_int8=in_int8)
     backend.rejoin(in_flight, step=start.saved.step, has_newcomers=start.has_newcomers)
 
 

@@ -8,9 +8,9 @@
     Mean        anything else: another number of workers,     the weighted mean of the       the same mean
                 a lost file, or an emergency checkpoint       states that the disks hold
     Handover    in place of Mean under `decent join`, with    its machine's, if that has     its machine's
-                gossip or streaming DiLoCo, unless an         missed at most 10 steps
+                gossip or streaming DiLoCo, unless an         missed only a few steps
                 island spans several disks                    (with streaming, one);
-                                                              else a donor's, in bfloat16    fresh, with a warmup
+                                                              else a donor's, rounded        fresh, with a warmup
 
 resume.read_start() chooses the kind, and Checkpoints.load() carries it out. The backend owns the rest of its state:
 

@@ -1,10 +1,13 @@
-"""Sending the model to the ranks that lack it, in two bytes per parameter."""
+"""Sending the model to the ranks that lack it, in one or two bytes per parameter."""
 
+import math
 from collections.abc import Iterator, Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
 
+from decent.codecs.int8 import GROUP, AbsmaxInt8
+from decent.gossip.momentum import pad_to_multiple
 from decent.ranks.collectives import PIECE_BYTES, Hop, are_equal, plan_transfers, send_along_, synchronize_
 from decent.ranks.launch import machine_name
 from decent.ranks.transfer_log import log_transfer
@@ -13,13 +16,16 @@ from decent.run.checkpoint.format import Handover
 from decent.run.progress import announce
 
 
-def send_weights_(world: World, module: nn.Module, handover: Handover, replacements: Mapping[Tensor, Tensor]) -> None:
+def send_weights_(
+    world: World, module: nn.Module, handover: Handover, replacements: Mapping[Tensor, Tensor], *, in_int8: bool = False
+) -> None:
     """Overwrite the receivers' models with the donors'. A collective, in which each disk gets one copy from one donor.
 
     Trainable parameters are sent in bfloat16. Everything else is sent as it is, because training would not repair it.
 
     Args:
         replacements: by parameter, what a donor sends in place of its own values.
+        in_int8: whether to send the trainable matrices in int8.
     """
     if not handover.receivers:
         return
@@ -35,13 +41,27 @@ def send_weights_(world: World, module: nn.Module, handover: Handover, replaceme
     ]
 
     tensors = _saved_tensors(module)
-    templates = [torch.empty(tensor.shape, dtype=_sent_dtype(tensor), device="meta") for tensor in tensors]
+    quantized = {tensor for tensor in tensors if in_int8 and _is_rounded(tensor) and tensor.ndim > 1}
+    codec = AbsmaxInt8()
+
+    def template_of(tensor: Tensor) -> Tensor:
+        if tensor in quantized:
+            return codec.empty_message(torch.empty(math.ceil(tensor.numel() / GROUP) * GROUP, device="meta"))
+        return torch.empty(tensor.shape, dtype=_sent_dtype(tensor), device="meta")
+
+    def encode(tensor: Tensor) -> Tensor:
+        values = replacements.get(tensor, tensor).detach()
+        return codec.encode(pad_to_multiple(values.flatten(), GROUP)) if tensor in quantized else values
+
+    templates = [template_of(tensor) for tensor in tensors]
     is_sender = world.rank in handover.donors and any(world.rank == hop.source for hop in hops)
-    values = [replacements.get(tensor, tensor) for tensor in tensors] if is_sender else []
+    values = [encode(tensor) for tensor in tensors] if is_sender else []
     received = send_tensors(world, templates, values, hops=hops, what=f"the model {' and '.join(routes)}")
 
     if world.rank in handover.receivers:
         for tensor, new_values in zip(tensors, received, strict=True):
+            if tensor in quantized:
+                new_values = codec.decode(new_values)[: tensor.numel()].view(tensor.shape)
             tensor.detach().copy_(new_values)
 
 
@@ -91,5 +111,8 @@ def _saved_tensors(module: nn.Module) -> list[Tensor]:
 
 
 def _sent_dtype(tensor: Tensor) -> torch.dtype:
-    is_rounded = tensor.requires_grad and tensor.dtype in (torch.float32, torch.float64)
-    return torch.bfloat16 if is_rounded else tensor.dtype
+    return torch.bfloat16 if _is_rounded(tensor) else tensor.dtype
+
+
+def _is_rounded(tensor: Tensor) -> bool:
+    return tensor.requires_grad and tensor.dtype in (torch.float32, torch.float64)

@@ -51,8 +51,8 @@ def test_pair_keeps_its_weighted_mean_and_bitwise_equal_references(seed, scale, 
 
 
 @settings(max_examples=8, deadline=None)
-@given(SEEDS, st.sampled_from(["exp", "ring"]), st.lists(st.integers(1, 4), min_size=2, max_size=7))
-def test_workers_reach_their_weighted_mean_in_any_order_of_rounds(seed, name, shares):
+@given(SEEDS, st.sampled_from(["exp", "ring"]), st.lists(st.integers(1, 4), min_size=2, max_size=7), st.booleans())
+def test_workers_reach_their_weighted_mean_in_any_order_of_rounds(seed, name, shares, bisects):
     """Error feedback: without updates, everything that the signs have missed arrives in the end."""
     n = len(shares)
     topology = make_symmetric(build_topology(name, n, 1, shares=tuple(shares)))
@@ -60,7 +60,7 @@ def test_workers_reach_their_weighted_mean_in_any_order_of_rounds(seed, name, sh
     x = random_values(seed, n, SIGN_GROUP, dtype=torch.float64)
     mean = weights @ x
 
-    rounding = SignRounding(topology, torch.zeros_like(x))
+    rounding = SignRounding(topology, torch.zeros_like(x), bisects=bisects)
     for round_ in torch.randint(topology.period, (600,), generator=torch.Generator().manual_seed(seed)).tolist():
         x = rounding.average(x, slice(None), round_)
 

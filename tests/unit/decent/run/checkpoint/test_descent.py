@@ -5,7 +5,7 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.run.checkpoint.descent import MAX_MISSED_STEPS, MAX_STARTS, Descent, find_last_common_step
+from decent.run.checkpoint.descent import MAX_MISSED_STEPS_ON_SLOW_LINK, MAX_STARTS, Descent, find_last_common_step
 from decent.run.checkpoint.format import CheckpointIndex
 from decent.run.checkpoint.storage import read_newest_index
 from tests.support.samples import FILES
@@ -32,7 +32,9 @@ def test_last_common_step_is_that_of_the_steps_themselves(starts):
             assert a.is_same_run(b)
             assert a.descends_from(b) == (steps_of_b[-1] in steps_of_a)
 
-            is_recent = n_common > 0 and max(len(steps_of_a), len(steps_of_b)) - n_common <= MAX_MISSED_STEPS
+            is_recent = (
+                n_common > 0 and max(len(steps_of_a), len(steps_of_b)) - n_common <= MAX_MISSED_STEPS_ON_SLOW_LINK
+            )
             if is_recent:
                 assert find_last_common_step(a.recent_starts, b.recent_starts) == n_common
 
@@ -49,7 +51,7 @@ def test_record_stays_small_and_still_identifies_its_run():
         descent = save(descent.continued(str(step), step, hands_over=True), step + 1)
 
     assert len(descent.starts) <= MAX_STARTS + 2
-    assert len(descent.recent_starts) <= MAX_MISSED_STEPS + 2
+    assert len(descent.recent_starts) <= MAX_MISSED_STEPS_ON_SLOW_LINK + 2
     assert descent.is_same_run(first)
 
 
