@@ -131,15 +131,17 @@ class ActiveCodec:
         self._keep_choice([dtype for dtype in was_chosen if self._can_send(dtype)], settings.get("gossip_every"))
 
         if self._exchange.codec.is_stateful:
-            self._exchange.restart([torch.zeros_like(buffer) for buffer in self._exchange.buffers])
+            self._exchange.restart([buffer.new_zeros(()).expand_as(buffer) for buffer in self._exchange.buffers])
 
     def _keep_choice(self, codecs: list[torch.dtype | None], fragments: int | None) -> None:
         """Start over, and let "auto" continue with an earlier choice. `codecs` is empty if that no longer applies."""
-        if self._args.requested.is_auto and codecs and fragments is not None:
-            self._switch_to(codecs[0])
-            self._tuner.start_over(fragments)
-        else:
-            self._start_over()
+        keeps_choice = self._args.requested.is_auto and bool(codecs) and fragments is not None
+        comm_dtype = codecs[0] if keeps_choice else self._args.first_codec
+
+        # A new codec copies the parameters, although the caller is about to replace its state.
+        if comm_dtype != self._exchange.comm_dtype or self._args.topology_for(comm_dtype) != self._exchange.topology:
+            self._switch_to(comm_dtype)
+        self._tuner.start_over(fragments if keeps_choice else None)
 
     def _start_over(self) -> None:
         """Return to the state of a new wrapper: the first codec, and nothing chosen by "auto"."""

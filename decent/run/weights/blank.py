@@ -15,11 +15,11 @@ _ATTRIBUTES = [getattr(Tensor, name).__get__ for name in ("shape", "ndim", "devi
 _IGNORING_VALUES = (*_ATTRIBUTES, Tensor.dim, Tensor.size, Tensor.numel, Tensor.zero_)
 
 
-def build_blank(build: Callable[[], AnyModel]) -> AnyModel:
+def build_blank(build: Callable[[], AnyModel]) -> AnyModel | None:
     """Return a model for a checkpoint to fill in, with zeros in place of its random parameters.
 
-    An edited model may derive something that no checkpoint holds from those, or draw it after them. Such a model is
-    built again, as usual.
+    An edited model may derive something that no checkpoint holds from those, or draw it after them. Then this returns
+    None, and leaves the random generator as it was.
     """
     rng_state = torch.get_rng_state()
     try:
@@ -27,7 +27,7 @@ def build_blank(build: Callable[[], AnyModel]) -> AnyModel:
             return build()
     except _NeedsDraws:
         torch.set_rng_state(rng_state)
-    return build()
+        return None
 
 
 class _NeedsDraws(BaseException):

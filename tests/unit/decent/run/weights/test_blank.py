@@ -31,11 +31,12 @@ def test_shipped_models_draw_nothing_and_compute_the_same_once_loaded(keys):
         lambda weight: torch.tensor(weight.tolist()),
     ],
 )
-def test_values_that_no_checkpoint_holds_are_those_of_a_usual_build(derive):
+def test_values_that_no_checkpoint_holds_need_a_usual_build(derive):
     def build():
         return derive(nn.Linear(3, 3).weight)
 
     torch.manual_seed(0)
     expected = build()
     torch.manual_seed(0)
-    assert torch.equal(build_blank(build), expected)
+    assert build_blank(build) is None
+    assert torch.equal(build(), expected)
