@@ -2,10 +2,11 @@
 
     python -m scripts.lab.membership weekend returns warmup
 
-    weekend     five machines through a leave, a kill, a crash of the first one and two returns, against no events
-    returns     a machine that has missed some steps keeps its own state, or receives the model
-    warmup      the length of a newcomer's warmup
-    finetuning  the codecs restart from zero, or a newcomer joins, while GPT-2 is fine-tuned
+    weekend       five machines through a leave, a kill, a crash of the first one and two returns, against no events
+    returns       a machine that has missed some steps keeps its own state, or receives the model
+    slow-returns  the same with two machines, where sending the model costs both of them steps
+    warmup        the length of a newcomer's warmup
+    finetuning    what the exchanges after each kind of event do to a replica's loss, while SmolLM2 is fine-tuned
 
 Every machine is one worker of train.py with a directory of its own. This script takes the place of the agents: it
 starts the workers anew for each stage, which ends with a real signal. Finished runs are appended to
@@ -19,18 +20,26 @@ import os
 import shutil
 import signal
 import socket
+import subprocess
 import sys
 from collections.abc import Iterator, Sequence
 from functools import partial
+from itertools import product
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import NamedTuple
 
+import numpy as np
+import torch
 from torch.optim import Optimizer
 
 import train
 from config import Config, load_config
+from data.sotu.prepare import find_addresses
+from data.token_files import TOKEN
 from decent import Backend, World
+from decent.codecs import int1
+from decent.files.atomic import append_line
 from decent.models.base import LanguageModel
 from decent.ranks.launch import JOIN_VARIABLE
 from decent.ranks.network import LOOPBACK_ADDRESS, LOOPBACK_SETTINGS
@@ -48,9 +57,15 @@ _MUON = (
     "train.lr_schedule.lr=0.016 train.lr_schedule.eta_min=0.0016"
 )
 _SMALL = f"docs/results/small.toml {_MUON}"
+_LIKE_THE_EVENING = "model.architecture=llama train.lr_schedule.name=wsd train.lr_schedule.eta_min=0"
+_TRANSFER_STEPS = 20  # 124M parameters in int8 take 53 s at 20 Mbit/s, and two RTX 4090s an estimated 2.7 s per step.
+
+_SMOLLM2 = "HuggingFaceTB/SmolLM2-135M"
+_SMOLLM2_DATA = Path("data/addresses-smollm2")
 _FINETUNING = (
-    "config/finetune.toml train.n_steps=40 train.global_batch_size=2 "
-    "train.context_length=32 train.lr_schedule.name=constant train.lr_schedule.warmup_steps=2 log.eval_steps=8"
+    f"config/finetune.toml init_from={_SMOLLM2} dataset={_SMOLLM2_DATA.name} train.fragments=1 "
+    "train.global_batch_size=3 train.context_length=32 train.lr_schedule.name=constant "
+    "train.lr_schedule.warmup_steps=2 log.eval_steps=1"
 )
 
 _METHODS = {
@@ -68,6 +83,9 @@ class _Stage(NamedTuple):
     killed: str = ""  # the machine that gets SIGKILL. By default all get SIGTERM, as before a join or a leave.
     max_missed_steps: int = handover.MAX_MISSED_STEPS
     warmup_steps: int = handover.WARMUP_STEPS
+    overrides: str = ""
+    scores_exchanges: bool = False
+    bisects: bool = True
 
 
 class _Run(NamedTuple):
@@ -115,16 +133,42 @@ def _with_return(variant: str, n_missed: int, last_stage: _Stage) -> Iterator[_R
         yield _Run(method, variant, seed, f"{_SMALL} {_METHODS[method]} train.n_steps=220", stages)
 
 
+def _slow_returns() -> Iterator[_Run]:
+    """Yield runs in which one of two machines leaves after step 200. Those that send the model end earlier."""
+    method = "int1, 3 fragments"
+    arguments = f"{_SMALL} {_METHODS[method]} {_LIKE_THE_EVENING} train.n_steps=400"
+    last_stages = {
+        "own state": _Stage("ab", max_missed_steps=100),
+        "model": _Stage("ab", max_missed_steps=0, overrides=f"train.n_steps={400 - _TRANSFER_STEPS}"),
+    }
+    for seed, n_missed, variant in product(_SEEDS, (20, 35, 50), last_stages):
+        stages = (_Stage("ab", until=200), _Stage("a", until=200 + n_missed), last_stages[variant])
+        yield _Run(method, f"{n_missed} missed, {variant}", seed, arguments, stages)
+
+
 def _finetuning() -> Iterator[_Run]:
-    # Machines that come back in another order keep their states, but not those of their codecs.
-    variants = {"bitwise resume": "ab", "codec restarts from zero": "ba", "newcomer": "ac"}
-    for codec in ("int1", "int8"):
-        for variant, machines in variants.items():
-            arguments = f"{_FINETUNING} train.comm_dtype={codec} train.fragments=1"
-            yield _Run(codec, variant, _SEEDS[0], arguments, (_Stage("ab", until=3), _Stage(machines)))
+    """Yield runs through a start, a new split, a newcomer in place of b, and the return of b in place of that."""
+    # The first exchanges are the coarsest. But with bisection, a stage must last until the groups mix.
+    variants = [("int1", "no bisection", 3), ("int1", "as shipped", 13), ("int8", "as shipped", 3)]
+    for codec, variant, n_steps in variants:
+        stage = partial(_Stage, scores_exchanges=True, bisects=variant != "no bisection", max_missed_steps=100)
+        stages = (
+            stage("ab", until=2),  # Steps are slow, so a stage ends two steps after its signal.
+            stage("ab", until=2 + n_steps, overrides="train.shares=[1,2]"),
+            stage("ac", until=2 + 2 * n_steps),
+            stage("ab"),
+        )
+        arguments = f"{_FINETUNING} train.comm_dtype={codec} train.n_steps={4 + 3 * n_steps}"
+        yield _Run(codec, variant, _SEEDS[0], arguments, stages)
 
 
-_STUDIES = {"weekend": _weekend, "returns": _returns, "warmup": _warmup, "finetuning": _finetuning}
+_STUDIES = {
+    "weekend": _weekend,
+    "returns": _returns,
+    "slow-returns": _slow_returns,
+    "warmup": _warmup,
+    "finetuning": _finetuning,
+}
 
 
 def main() -> None:
@@ -155,7 +199,10 @@ def main() -> None:
 def _measure(run: _Run, directory: Path, first_stages: dict[object, Path]) -> dict[str, object]:
     """Train through all stages, and return the record of the run. Runs with the same first stage share it."""
     arguments = [*run.arguments.split(), *_COMMON.split(), f"train.seed={run.seed}"]
-    make_corpus(load_config(arguments[0], arguments[1:]))
+    if _SMOLLM2 in run.arguments:
+        _prepare_for_smollm2()
+    else:
+        make_corpus(load_config(arguments[0], arguments[1:]))
 
     first_stage, *later_stages = run.stages
     key = (*arguments, first_stage)
@@ -172,6 +219,7 @@ def _measure(run: _Run, directory: Path, first_stages: dict[object, Path]) -> di
     metrics = json.loads((run_dir / "metrics.jsonl").read_text().splitlines()[-1])
     log = (run_dir / "train.log").read_text()
     resumed_at = [int(line.rpartition(" ")[2]) for line in log.splitlines() if "Resumed from" in line]
+    scores = {path.stem: list(map(json.loads, path.read_text().splitlines())) for path in disks.glob("*.jsonl")}
     shutil.rmtree(disks)
 
     return {
@@ -181,7 +229,38 @@ def _measure(run: _Run, directory: Path, first_stages: dict[object, Path]) -> di
         "resumed_at": resumed_at,
         "n_transfers": log.count("Sending the model"),
         **{name: metrics[name] for name in ("step", "tokens", "val_loss", "loss", "consensus_distance")},
+        **scores,
     }
+
+
+def _prepare_for_smollm2() -> None:
+    if not (_SMOLLM2_DATA / "train.bin").exists():
+        options = ["--input", *find_addresses()["train"][-20:], "--tokenizer", _SMOLLM2, "--out", _SMOLLM2_DATA]
+        subprocess.run([sys.executable, "-m", "decent", "prepare", *options], check=True)
+
+
+def _score_exchanges(model: Backend, path: Path) -> None:
+    """Append the step, and this replica's loss on 256 tokens before and after mix(), for every exchange."""
+    tokens = torch.from_numpy(np.fromfile(_SMOLLM2_DATA / "val.bin", TOKEN, count=8 * 33).astype(np.int64)).view(8, 33)
+    first_step = None  # It has no exchange in flight.
+    mix = model.mix
+
+    @torch.no_grad()
+    def score() -> float:
+        _, loss = model.module(tokens[:, :-1], tokens[:, 1:])
+        return round(loss.item(), 5)
+
+    def mix_and_score() -> None:
+        nonlocal first_step
+        if first_step is None:
+            first_step = model.step
+            return mix()
+
+        before = score()
+        mix()
+        append_line(path, json.dumps([model.step, before, score()]))
+
+    model.mix = mix_and_score
 
 
 def _train(stage: _Stage, arguments: Sequence[str], disks: Path) -> None:
@@ -218,9 +297,13 @@ def _run_worker(stage: _Stage, arguments: Sequence[str], disks: Path) -> None:
 
     handover.MAX_MISSED_STEPS = stage.max_missed_steps
     handover.WARMUP_STEPS = stage.warmup_steps
+    if not stage.bisects:
+        int1.SignsWithFeedback._first_state = lambda self, common: {"references": self._first_references(common)}
 
     def wrap(gpt: LanguageModel, cfg: Config, world: World, optimizer: Optimizer) -> Backend:
         model = train.data_parallel(gpt, cfg, world, optimizer)
+        if stage.scores_exchanges and world.rank == 0:
+            _score_exchanges(model, disks / "exchanges.jsonl")
 
         def send_signal(*_: object) -> None:
             if model.step + 1 == stage.until and stage.killed in ("", machine):
@@ -229,7 +312,7 @@ def _run_worker(stage: _Stage, arguments: Sequence[str], disks: Path) -> None:
         optimizer.register_step_post_hook(send_signal)
         return model
 
-    sys.argv[1:] = [*arguments, f"log_dir={disk}"]
+    sys.argv[1:] = [*arguments, *stage.overrides.split(), f"log_dir={disk}"]
     sys.exit(train.main(wrap=wrap))
 
 

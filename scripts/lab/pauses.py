@@ -12,6 +12,16 @@ of 10 s. A sleep fills each step up to 0.3 s. Three nodes start, and between str
 
 A pause is the time that a survivor loses in steps of more than twice the usual length, and the worst survivor counts.
 A run takes about two minutes. It needs Linux, iproute2, /dev/net/tun, and root or user namespaces.
+
+    python -m scripts.lab.pauses gossip-124m streaming-124m
+
+These train desktops-llama.toml on two nodes, with links of 20 Mbit/s and a sleep in place of an RTX 4090's work:
+
+    join     the second starts its command
+    outage   its link is down for three minutes, and it returns
+    end      from the last step until both commands have ended
+
+Such a run takes about 13 minutes, and 10 GB each of memory and of disk. Streaming needs twice the gigabytes.
 """
 
 import argparse
@@ -34,7 +44,7 @@ import numpy as np
 from scripts.common.markdown_table import markdown
 from scripts.lab import step_times
 from scripts.lab.network import Lab, LabError, address_of, build_lab, node_environment, positive
-from scripts.lab.step_times import STEP_S
+from scripts.lab.step_times import REAL_SIZE_VARIABLE, REAL_STEP_S, STEP_S
 
 ROOT = Path(__file__).resolve().parents[2]
 CONFIG = ROOT / "config/quickstart.toml"
@@ -52,6 +62,18 @@ SETTINGS = (
     "log.checkpoint_interval=1000000",
 )
 
+REAL_RATE = "20mbit"
+REAL_ARGUMENTS = (
+    str(ROOT / "config/desktops-llama.toml"),
+    "train.context_length=8",
+    "train.amp=false",
+    "train.n_steps=64",
+    "train.lr_schedule.name=constant",
+    "train.lr_schedule.warmup_steps=2",
+    "log.run_name=run",
+)
+_OUTAGE_S = 180
+
 EVENTS = ("join", "kill", "cut")
 _SURVIVORS = (0, 1)
 _SETTLE_LIMIT_S = 600
@@ -67,6 +89,7 @@ class System(NamedTuple):
 
     command: Callable[[int], list[str]]
     n_settled_steps: int = 40
+    has_real_size: bool = False
 
 
 class Step(NamedTuple):
@@ -77,10 +100,22 @@ class Step(NamedTuple):
 def _under_join(*overrides: str, n_settled_steps: int = 40) -> System:
     def command(node: int) -> list[str]:
         settings = [str(CONFIG), *SETTINGS, *overrides] if node == 0 else []
-        paths = ["data_dir=bin", f"log_dir=disk{node}"]
-        return [sys.executable, str(ROOT / "scripts/join.py"), address_of(0), *settings, *paths]
+        return _join_command(node, *settings)
 
     return System(command, n_settled_steps)
+
+
+def _at_real_size(*overrides: str) -> System:
+    def command(node: int) -> list[str]:
+        settings = [*REAL_ARGUMENTS, *overrides] if node == 0 else []
+        return _join_command(node, *settings, "train.micro_batch_size=40", "train.compile=false")
+
+    return System(command, n_settled_steps=4, has_real_size=True)
+
+
+def _join_command(node: int, *settings: str) -> list[str]:
+    paths = ["data_dir=bin", f"log_dir=disk{node}"]
+    return [sys.executable, str(ROOT / "scripts/join.py"), address_of(0), *settings, *paths]
 
 
 def _with_rival(name: str) -> System:
@@ -96,6 +131,8 @@ SYSTEMS = {
     "streaming": _under_join("train.backend=diloco", "train.streaming=true"),
     "gossip-compiled": _under_join("train.compile=true", n_settled_steps=80),  # Its spares take longer to get ready.
     "gossip-in-succession": _under_join(n_settled_steps=2),  # No spare is ready for the kill.
+    "gossip-124m": _at_real_size(),
+    "streaming-124m": _at_real_size("train.backend=diloco", "train.streaming=true"),
     "torchft": _with_rival("torchft"),
     "hivemind": _with_rival("hivemind"),
 }
@@ -108,6 +145,8 @@ def main() -> None:
     parser.add_argument("--results", type=Path, help="file to which a line of JSON is appended for each run")
     parser.add_argument("--keep", type=Path, help="new directory for the logs of the runs")
     args = parser.parse_args()
+    if len({SYSTEMS[name].has_real_size for name in args.systems}) > 1:
+        parser.exit(2, "the systems that end in -124m have other events: measure them in a command of their own\n")
 
     rows = []
     try:
@@ -115,16 +154,16 @@ def main() -> None:
             args.keep.mkdir()
         for name in args.systems:
             runs = [_run(name, repeat, results=args.results, keep=args.keep) for repeat in range(args.repeats)]
-            medians = {event: f"{median(run[event] for run in runs):.1f}" for event in EVENTS}
+            medians = {event: f"{median(run[event] for run in runs):.1f}" for event in runs[0]}
             rows.append({"Median seconds": name, **medians})
-    except (LabError, OSError) as error:
+    except (LabError, OSError, subprocess.TimeoutExpired) as error:
         parser.exit(2, f"{error}\n")
     print(markdown(rows))
 
 
 def _run(name: str, repeat: int, *, results: Path | None, keep: Path | None) -> dict[str, float]:
     pauses_s = measure(SYSTEMS[name], keep=keep / f"{name}-{repeat}" if keep else None)
-    line = json.dumps({"system": name, **{f"{event}_s": round(pauses_s[event], 2) for event in EVENTS}})
+    line = json.dumps({"system": name, **{f"{event}_s": round(pauses_s[event], 2) for event in pauses_s}})
     print(line, flush=True)
     if results:
         with open(results, "a") as file:
@@ -133,7 +172,7 @@ def _run(name: str, repeat: int, *, results: Path | None, keep: Path | None) -> 
 
 
 def measure(system: System, *, keep: Path | None = None) -> dict[str, float]:
-    """Return the seconds of the pause at each of EVENTS. Raises a LabError if the nodes do not train together.
+    """Return the seconds of the pause at each event. Raises a LabError if the nodes do not train together.
 
     Args:
         keep: a new directory to work in, which keeps the logs.
@@ -144,26 +183,53 @@ def measure(system: System, *, keep: Path | None = None) -> dict[str, float]:
         directory.mkdir()
         _write_dataset(directory / "bin")
 
-        lab = stack.enter_context(build_lab([RATE] * 4, ROUND_TRIP_MS, rootless=os.geteuid() != 0))
+        rates = [REAL_RATE] * 2 if system.has_real_size else [RATE] * 4
+        lab = stack.enter_context(build_lab(rates, ROUND_TRIP_MS, rootless=os.geteuid() != 0))
         nodes = stack.enter_context(closing(_Nodes(lab, system, directory, temporary)))
-
-        for node in range(3):
-            nodes.start(node)
-        nodes.wait_until_settled(since_s=0)
-
-        pauses_s = {}
-        for event, act, node in zip(EVENTS, (nodes.start, nodes.kill, nodes.cut), (3, 2, 3), strict=True):
-            since_s = time.time()
-            act(node)
-            nodes.wait_until_settled(since_s)
-            pauses_s[event] = max(sum_pauses(nodes.read_steps(survivor), since_s) for survivor in _SURVIVORS)
-        return pauses_s
+        return _play_two_nodes(nodes) if system.has_real_size else _play_four_nodes(nodes)
 
 
-def sum_pauses(steps: Sequence[Step], since_s: float) -> float:
-    """Return the time lost in those steps that have ended after since_s, and took over twice the usual length."""
-    delays_s = [step.end_s - previous.end_s - STEP_S for previous, step in pairwise(steps) if step.end_s > since_s]
-    return sum(delay_s for delay_s in delays_s if delay_s > STEP_S)
+def _play_four_nodes(nodes: "_Nodes") -> dict[str, float]:
+    for node in range(3):
+        nodes.start(node)
+    nodes.wait_until_settled(since_s=0)
+
+    pauses_s = {}
+    for event, act, node in zip(EVENTS, (nodes.start, nodes.kill, nodes.cut), (3, 2, 3), strict=True):
+        since_s = time.time()
+        act(node)
+        nodes.wait_until_settled(since_s)
+        pauses_s[event] = max(sum_pauses(nodes.read_steps(survivor), since_s) for survivor in _SURVIVORS)
+    return pauses_s
+
+
+def _play_two_nodes(nodes: "_Nodes") -> dict[str, float]:
+    nodes.start(0)
+    nodes.wait_until_settled(since_s=0)
+
+    pauses_s = {}
+    for event, act in (("join", nodes.start), ("outage", nodes.interrupt)):
+        since_s = time.time()
+        act(1)
+        nodes.wait_until_settled(time.time())
+        pauses_s[event] = sum_pauses(nodes.read_steps(0), since_s, lambda n_members: REAL_STEP_S / n_members)
+
+    nodes.wait_until_finished()
+    return pauses_s | {"end": time.time() - nodes.read_steps(0)[-1].end_s}
+
+
+def sum_pauses(steps: Sequence[Step], since_s: float, usual_s: Callable[[int], float] = lambda _: STEP_S) -> float:
+    """Return the time lost in those steps that have ended after since_s, and took over twice the usual length.
+
+    Args:
+        usual_s: returns that length for a number of members.
+    """
+    total_s = 0.0
+    for previous, step in pairwise(steps):
+        delay_s = step.end_s - previous.end_s - usual_s(step.n_members)
+        if step.end_s > since_s and delay_s > usual_s(step.n_members):
+            total_s += delay_s
+    return total_s
 
 
 class _Nodes:
@@ -178,6 +244,8 @@ class _Nodes:
         # Killed commands leave their temporary files behind. The compiler's cache is here too, and so starts empty.
         shutil.copyfile(step_times.__file__, temporary / "sitecustomize.py")
         self._environment = node_environment() | {"TMPDIR": str(temporary), "PYTHONPATH": f"{temporary}:{ROOT}"}
+        if system.has_real_size:
+            self._environment |= {REAL_SIZE_VARIABLE: "1", "THP_MEM_ALLOC_ENABLE": "1"}  # Huge pages save page faults.
 
     def start(self, node: int) -> None:
         arguments = self._system.command(node)
@@ -199,6 +267,15 @@ class _Nodes:
     def cut(self, node: int) -> None:
         self._lab.run("ip", "link", "set", f"node{node}", "nomaster")
         self.kill(node)  # Nobody can see that any more, and it frees the CPUs.
+
+    def interrupt(self, node: int) -> None:
+        with self._lab.outage(f"node{node}"):
+            time.sleep(_OUTAGE_S)
+
+    def wait_until_finished(self) -> None:
+        exit_codes = {node: process.wait(_SETTLE_LIMIT_S) for node, process in self._running.items()}
+        if any(exit_codes.values()):
+            raise LabError(f"the run has failed: {self._quote(exit_codes)}")
 
     def close(self) -> None:
         for node in list(self._running):
