@@ -13,6 +13,7 @@ from decent.gossip.autotune import CodecChooser
 from decent.run.checkpoint import transfer
 from decent.run.checkpoint.format import Handover
 from tests.multirank.workers import in_workers
+from tests.support.samples import FILES
 
 
 def make_module(seed):
@@ -138,3 +139,15 @@ def test_bisecting_int1_follows_the_dense_reference_also_across_a_resume():
         expected = rounding.average(expected, slice(None), step)
 
     torch.testing.assert_close(model.module.weight.flatten(), expected[World.from_env().rank], rtol=0, atol=1e-8)
+
+
+@in_workers(2)
+def test_stored_state_of_a_bisection_continues():
+    saved = torch.load(FILES / f"own_loop/bisecting-rank{World.from_env().rank}.pt", weights_only=True)
+    model = DecentDP(nn.Linear(32, 32, bias=False), "ring", comm_dtype="int1")
+    model.load_training_state(saved["state"])
+    for _ in range(12):
+        model.mix()
+        model.exchange()
+    model.wait()
+    torch.testing.assert_close(model.module.weight, saved["after_12_steps"])

@@ -31,7 +31,7 @@ METHODS = {"gossip": "", "streaming": "train.backend=diloco train.streaming=true
 
 # In bytes per parameter. Beside so small a model, connecting takes about 0.2, and the probe of the links 0.45. The rest
 # allows for heartbeats and for other machines' visits, which grow with the time that a restart takes on a busy machine.
-MODEL = 2
+MODEL = {"gossip": 1, "streaming": 2}
 RESTART = 0.5
 RESTART_WITH_PROBE = 1.25
 EVALUATION = 0.1
@@ -161,7 +161,7 @@ def test_every_change_takes_one_restart_and_sends_a_model_only_to_those_without(
                 line = f"{method}, {event}: {machine.directory.name} received {received:.2f} and sent {sent:.2f}"
                 print(line, "bytes per parameter")
 
-                needed = MODEL * (machine in receivers)
+                needed = MODEL[method] * (machine in receivers)
                 if not needed <= received <= needed + overhead:
                     excess.append(line)
 
