@@ -65,7 +65,7 @@ _SMOLLM2_DATA = Path("data/addresses-smollm2")
 _FINETUNING = (
     f"config/finetune.toml init_from={_SMOLLM2} dataset={_SMOLLM2_DATA.name} train.fragments=1 "
     "train.global_batch_size=3 train.context_length=32 train.lr_schedule.name=constant "
-    "train.lr_schedule.warmup_steps=2 log.eval_steps=1"
+    "train.lr_schedule.warmup_steps=2 train.topology=exp log.eval_steps=1"
 )
 
 _METHODS = {
@@ -148,18 +148,22 @@ def _slow_returns() -> Iterator[_Run]:
 
 def _finetuning() -> Iterator[_Run]:
     """Yield runs through a start, a new split, a newcomer in place of b, and the return of b in place of that."""
-    # The first exchanges are the coarsest. But with bisection, a stage must last until the groups mix.
-    variants = [("int1", "no bisection", 3), ("int1", "as shipped", 13), ("int8", "as shipped", 3)]
-    for codec, variant, n_steps in variants:
-        stage = partial(_Stage, scores_exchanges=True, bisects=variant != "no bisection", max_missed_steps=100)
+    stage = partial(_Stage, scores_exchanges=True, max_missed_steps=100)
+    start = stage("ab", until=2)
+    new_split = "train.shares=[1,2]"
+
+    without = stage("ab", overrides=f"{new_split} train.n_steps=7", bisects=False)
+    yield _Run("int1", "no bisection", _SEEDS[0], f"{_FINETUNING} train.comm_dtype=int1", (start, without))
+
+    # int8's first exchanges are its coarsest. int1's stages must last until its groups mix.
+    for codec, n_steps in (("int8", 4), ("int1", 13)):
         stages = (
-            stage("ab", until=2),  # Steps are slow, so a stage ends two steps after its signal.
-            stage("ab", until=2 + n_steps, overrides="train.shares=[1,2]"),
+            start,
+            stage("ab", until=2 + n_steps, overrides=new_split),
             stage("ac", until=2 + 2 * n_steps),
-            stage("ab"),
+            stage("ab", overrides=f"train.n_steps={5 + 3 * n_steps}"),
         )
-        arguments = f"{_FINETUNING} train.comm_dtype={codec} train.n_steps={4 + 3 * n_steps}"
-        yield _Run(codec, variant, _SEEDS[0], arguments, stages)
+        yield _Run(codec, "all events", _SEEDS[0], f"{_FINETUNING} train.comm_dtype={codec}", stages)
 
 
 _STUDIES = {
