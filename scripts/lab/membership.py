@@ -31,6 +31,7 @@ from typing import NamedTuple
 
 import numpy as np
 import torch
+import torch._dynamo  # Otherwise the optimizer of every forked worker would import it.
 from torch.optim import Optimizer
 
 import train
