@@ -30,7 +30,7 @@ def break_imports():
 
 def vanish_in_the_rendezvous(event, arguments):
     """Kill the command after it has got a place in a round, and before its workers have ranks."""
-    if event != "import" or arguments[0] != "decent.join.agent":
+    if event != "import" or arguments[0] != "torch.distributed.elastic.agent.server.local_elastic_agent":
         return
 
     from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
