@@ -32,7 +32,7 @@ def test_rank_with_a_slow_optimizer_gets_fewer_sequences():
     ],
 )
 def test_nodes_are_found_that_cost_more_than_they_add(speeds, node_of_rank, is_balanced, slow_ranks):
-    assert load_balance._find_slowing_ranks(480, speeds, node_of_rank, is_balanced=is_balanced) == slow_ranks
+    assert load_balance.find_slowing_ranks(480, speeds, node_of_rank, is_balanced=is_balanced) == slow_ranks
 
 
 @pytest.mark.parametrize("name", ["accumadamw", "adamw", "muon"])
