@@ -18,14 +18,14 @@ _IGNORING_VALUES = (*_ATTRIBUTES, Tensor.dim, Tensor.size, Tensor.numel, Tensor.
 def build_blank(build: Callable[[], AnyModel]) -> AnyModel | None:
     """Return a model for a checkpoint to fill in, with zeros in place of its random parameters.
 
-    An edited model may derive something that no checkpoint holds from those, or draw it after them. Then this returns
-    None, and leaves the random generator as it was.
+    An edited model may derive something that no checkpoint holds from those, or draw it after them, or fail while
+    torch's calls are intercepted. Then this returns None, and leaves the random generator as it was.
     """
     rng_state = torch.get_rng_state()
     try:
         with _SkippingDraws():
             return build()
-    except _NeedsDraws:
+    except (_NeedsDraws, Exception):  # If the model itself is at fault, the usual build raises the error again.
         torch.set_rng_state(rng_state)
         return None
 
