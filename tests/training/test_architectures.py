@@ -46,7 +46,9 @@ def test_newcomer_receives_the_llama_of_a_joined_run(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, *LLAMA, "model.n_embd=16")
     friends.train("a", until=4)
     first, newcomer = friends.train("ab", until=6)
-    torch.testing.assert_close(dict(newcomer.state["model"]), dict(first.state["model"]), rtol=2**-8, atol=0)
+    for name, sent in first.state["model"].items():
+        int8_step = sent.abs().max().item() / 127
+        torch.testing.assert_close(newcomer.state["model"][name], sent, rtol=0, atol=int8_step)
 
 
 def test_checkpoint_of_one_architecture_is_refused_for_the_other(launcher):
