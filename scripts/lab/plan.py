@@ -59,6 +59,11 @@ class Study(Section):
     seeds: Annotated[list[Seed], Field(min_length=1)]
     arms: Annotated[list[Arm], Field(min_length=1)]
 
+    @property
+    def is_per_step(self) -> bool:
+        """Whether the variants are compared after the same steps, and not after the same time."""
+        return self.races == ("",)
+
     def trial(self, arm: Arm, settings: Settings, seed: int, race: str = "") -> Trial:
         """Return the run of a variant at one grid point with one seed."""
         lr_index, factor_index = settings
@@ -134,8 +139,7 @@ class Study(Section):
         for arm in self.arms:
             losses[arm.name] = [results[trial]["val_loss"] for trial in self.final_trials(arm, results)]
 
-        is_wall_clock_comparison = self.races != ("",)
-        if is_wall_clock_comparison:
+        if not self.is_per_step:
             return [self._wall_clock_row(arm, losses[arm.name]) for arm in self.arms]
 
         rows = [self._convergence_row(arm, losses, results) for arm in self.arms]
@@ -258,7 +262,7 @@ def read_plan(path: Path) -> tuple[Plan, Path]:
 
 
 def _check_summaries(plan: Plan, path: Path) -> None:
-    per_step_studies = [name for name, study in plan.studies.items() if study.races == ("",)]
+    per_step_studies = [name for name, study in plan.studies.items() if study.is_per_step]
     for summary_name, columns in plan.summaries.items():
         for study_name in columns:
             if study_name not in per_step_studies:
