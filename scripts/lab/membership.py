@@ -148,7 +148,7 @@ def _slow_returns() -> Iterator[_Run]:
 
 
 def _finetuning() -> Iterator[_Run]:
-    """Yield runs through a start, a new split, a newcomer in place of b, and the return of b in place of that."""
+    """Yield runs through a start, a new split, a newcomer in place of b, the return of b in its place, and a leave."""
     stage = partial(_Stage, scores_exchanges=True, max_missed_steps=100)
     start = stage("ab", until=2)
     new_split = "train.shares=[1,2]"
@@ -164,7 +164,10 @@ def _finetuning() -> Iterator[_Run]:
             stage("ac", until=2 + 2 * n_steps),
             stage("ab", overrides=f"train.n_steps={5 + 3 * n_steps}"),
         )
-        yield _Run(codec, "all events", _SEEDS[0], f"{_FINETUNING} train.comm_dtype={codec}", stages)
+        yield _Run(codec, "four events", _SEEDS[0], f"{_FINETUNING} train.comm_dtype={codec}", stages)
+
+        stages = (_Stage("abc", until=2), stage("ab", overrides=f"train.n_steps={6 + n_steps}"))
+        yield _Run(codec, "leave", _SEEDS[0], f"{_FINETUNING} train.comm_dtype={codec}", stages)
 
 
 _STUDIES = {
