@@ -21,7 +21,7 @@ These train desktops-llama.toml on two nodes, with links of 20 Mbit/s and a slee
     outage   its link is down for three minutes, and it returns
     end      from the last step until both commands have ended
 
-Such a run takes about 13 minutes, and 10 GB each of memory and of disk. Streaming needs twice the gigabytes.
+Such a run takes 10 to 16 minutes, and 10 GB each of memory and of disk. Streaming needs twice the gigabytes.
 """
 
 import argparse
@@ -212,23 +212,27 @@ def _play_two_nodes(nodes: "_Nodes") -> dict[str, float]:
         since_s = time.time()
         act(1)
         nodes.wait_until_settled(time.time())
-        pauses_s[event] = sum_pauses(nodes.read_steps(0), since_s, lambda n_members: REAL_STEP_S / n_members)
+        pauses_s[event] = sum_restarts(nodes.read_steps(0), since_s)
 
     nodes.wait_until_finished()
     return pauses_s | {"end": time.time() - nodes.read_steps(0)[-1].end_s}
 
 
-def sum_pauses(steps: Sequence[Step], since_s: float, usual_s: Callable[[int], float] = lambda _: STEP_S) -> float:
-    """Return the time lost in those steps that have ended after since_s, and took over twice the usual length.
+def sum_pauses(steps: Sequence[Step], since_s: float) -> float:
+    """Return the time lost in those steps that have ended after since_s, and took over twice the usual length."""
+    delays_s = [step.end_s - previous.end_s - STEP_S for previous, step in pairwise(steps) if step.end_s > since_s]
+    return sum(delay_s for delay_s in delays_s if delay_s > STEP_S)
 
-    Args:
-        usual_s: returns that length for a number of members.
+
+def sum_restarts(steps: Sequence[Step], since_s: float) -> float:
+    """Return the time lost at the real size in the first two steps after each change of members since since_s.
+
+    "auto" chooses in the second. Later steps may be long too, since the CPUs do the work of streaming's outer step.
     """
     total_s = 0.0
-    for previous, step in pairwise(steps):
-        delay_s = step.end_s - previous.end_s - usual_s(step.n_members)
-        if step.end_s > since_s and delay_s > usual_s(step.n_members):
-            total_s += delay_s
+    for last, first, second in zip(steps, steps[1:], steps[2:], strict=False):
+        if first.end_s > since_s and first.n_members != last.n_members:
+            total_s += second.end_s - last.end_s - 2 * REAL_STEP_S / first.n_members
     return total_s
 
 

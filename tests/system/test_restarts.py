@@ -83,6 +83,12 @@ def test_pause_counts_only_long_steps_after_the_event():
     assert pauses.sum_pauses(steps, since_s=5.1) == pytest.approx(2.0 + 0.7)
 
 
+def test_pause_at_the_real_size_leaves_out_slow_steps_between_restarts():
+    steps = [pauses.Step(*step) for step in [(0, 1), (20, 1), (120, 2), (130, 2), (150, 2)]]
+    assert pauses.sum_restarts(steps, since_s=0) == pytest.approx(110 - pauses.REAL_STEP_S)
+    assert pauses.sum_restarts(steps, since_s=121) == 0
+
+
 @pytest.mark.slow
 @pytest.mark.lab
 @pytest.mark.timeout(1800)
