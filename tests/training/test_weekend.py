@@ -41,8 +41,10 @@ def test_evaluations_score_what_the_machines_hold_and_all_end_with_the_first_one
     assert [record["scored"] for record in metrics] == [scored, scored, "mean"]
     assert "From step 3 on, evaluations score" in slow.run.errors[1]
 
-    # Scoring another model does not disturb the training.
-    assert metrics[-1]["val_loss"] == expected[-1]["val_loss"]
+    # Scoring another model does not disturb the training. Only the last mean is rounded differently.
+    for machine in "abc":
+        assert_equal(slow.saved(machine, 9)[0]["model"], fast.saved(machine, 9)[0]["model"])
+    assert metrics[-1]["val_loss"] == pytest.approx(expected[-1]["val_loss"], abs=1e-3)
     assert metrics[1]["val_loss"] != expected[1]["val_loss"]
     assert metrics[1]["consensus_distance"] == pytest.approx(expected[1]["consensus_distance"], rel=0.15)
 
