@@ -225,9 +225,10 @@ def sum_pauses(steps: Sequence[Step], since_s: float) -> float:
 
 
 def sum_restarts(steps: Sequence[Step], since_s: float) -> float:
-    """Return the time lost at the real size in the first two steps after each change of members since since_s.
+    """Return the time lost at the real size in the first two steps after each change of members after since_s.
 
-    "auto" chooses in the second. Later steps may be long too, since the CPUs do the work of streaming's outer step.
+    The second counts because "auto" chooses the codec and the fragments in it. Later steps do not, however long they
+    take: here the CPUs compute streaming's outer step.
     """
     total_s = 0.0
     for last, first, second in zip(steps, steps[1:], steps[2:], strict=False):
