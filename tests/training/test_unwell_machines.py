@@ -10,10 +10,10 @@ from decent.join.attempt import Attempt
 from decent.ranks.launch import Notes
 from tests.support.ailments import (
     check_weights,
+    keep_rank_0_waiting,
     name_hosts,
     on_ranks,
     simulate_compute,
-    sleep_in_steps,
     spoil_evaluations,
     spoil_gradients,
 )
@@ -117,8 +117,9 @@ def test_fixed_shares_stay_but_the_status_shows_the_speeds(launcher, tmp_path):
 def test_wait_for_a_slow_rank_counts_as_waiting(launcher):
     """Between two outer steps, the only thing that a rank waits for is the others' flags of a signal."""
     keys = ("train.backend=diloco", "train.outer_every=20", "train.n_steps=20", "log.eval_interval=20")
-    run = launcher.run(*keys, n=2, first=on_ranks([1], sleep_in_steps, seconds=0.1), code=0)
-    assert run.metrics[-1]["network_wait_fraction"] > 0.3
+    run = launcher.run(*keys, n=2, first=on_ranks([0, 1], keep_rank_0_waiting, seconds=1), code=0)
+    [metrics] = run.metrics
+    assert metrics["network_wait_fraction"] * metrics["train_time_s"] > 0.99
 
 
 @pytest.mark.parametrize(
