@@ -8,6 +8,7 @@ from tests.support import fork_server
 from tests.support.faults import CRASH, at_call, is_rank, on_rank, send_signal, slow_forward
 
 
+@pytest.mark.extended
 def test_late_reply_does_not_reach_the_next_run(launcher, monkeypatch):
     outlive_timeout = "signal.alarm(0); time.sleep(3); os._exit(7)"
     with monkeypatch.context() as patch:

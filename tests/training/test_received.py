@@ -11,7 +11,7 @@ from tests.support.checkpoints import assert_equal
 from tests.support.false_messages import call_on_rank, choose_random_names, fail_with, report_access, send_in_place_of
 from tests.support.friends import Friends
 
-pytestmark = [pytest.mark.fault, pytest.mark.linux]
+pytestmark = [pytest.mark.extended, pytest.mark.fault, pytest.mark.linux]
 
 
 @pytest.fixture(scope="module")

@@ -168,6 +168,7 @@ def test_any_text_of_known_tokens_is_written_back(tokens, data):
     assert encoding.decode(encoding.encode_ordinary(text)) == text
 
 
+@pytest.mark.extended
 def test_fine_tuned_run_keeps_the_tokenizer_of_the_initial_model(launcher, tmp_path):
     """The run, or best_model.pth alone, still works after a move, without the dataset and the initial model."""
     model, corpus = tmp_path / "model", tmp_path / "corpus"

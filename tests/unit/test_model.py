@@ -300,6 +300,7 @@ def test_sampling_takes_one_of_the_k_most_likely_ids(vocab_size, top_k, seed):
     assert (allowed == new).any(dim=-1).all()
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("top_p", [1e-6, 0.3, 0.9, 1.0])
 def test_samples_have_the_frequencies_of_transformers(reference, top_p):
     model, idx = with_weights_of(reference), tokens(1, 3).expand(20_000, 3)
@@ -327,6 +328,7 @@ class Logits(torch.nn.Module):
         return self.gpt(idx)[0]
 
 
+@pytest.mark.extended
 @pytest.mark.filterwarnings("ignore::torch.jit.TracerWarning", "ignore::DeprecationWarning", "ignore::FutureWarning")
 @pytest.mark.parametrize("capture", ["export", "trace"])
 def test_captured_model_takes_any_length(capture):

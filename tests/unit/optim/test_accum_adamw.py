@@ -196,6 +196,7 @@ def peak_temporary_bytes(call):
     return max(itertools.accumulate((n_bytes for _, n_bytes in changes), initial=0))
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("compile", "share"), [(True, 0.001), (False, 0.1)], ids=["compiled", "eager"])
 def test_a_step_allocates_little_temporary_memory(compile, share):
     torch._dynamo.reset()  # which compiles a function for eight kinds of arguments, and other tests have more
@@ -209,6 +210,7 @@ def test_a_step_allocates_little_temporary_memory(compile, share):
     assert 0 < peak_bytes < share * sum(p.nbytes for p in params)
 
 
+@pytest.mark.extended
 def test_two_multithreaded_kernels_serve_all_shapes_and_steps():
     torch._dynamo.reset()
     shapes = [(500, 32), (256, 32), (96, 64), (64, 64), (256, 64), (64, 256), (4097,), (64,), (1,), ()] * 2
@@ -247,7 +249,7 @@ def test_a_backward_through_changed_parameters_is_an_error(compile):
 @pytest.mark.parametrize(
     ("compile", "setting", "expected"),
     [
-        (True, nullcontext, r"compiled \(cpu, float32\)"),
+        pytest.param(True, nullcontext, r"compiled \(cpu, float32\)", marks=pytest.mark.extended),
         (False, nullcontext, r"eager, since compile = False \(cpu, float32\)"),
         # TORCH_COMPILE_DISABLE has the same effect.
         (True, lambda: torch.compiler.set_stance("force_eager"), "eager, since torch.compile is switched off .*"),
