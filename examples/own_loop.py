@@ -10,7 +10,7 @@ from decent import DecentDP, World
 world = World.from_env()  # rank, world size and device, from torchrun's environment
 with world.connected():  # initializes the process group, and destroys it at the end
     module = torch.nn.Linear(8, 1).to(world.device)
-    model = DecentDP(module, comm_dtype="auto", fragments="auto")  # "auto" adapts the traffic to the link
+    model = DecentDP(module, "exp", comm_dtype="auto", fragments="auto")  # "auto" adapts the traffic to the link
     optimizer = torch.optim.AdamW(model.parameters(), lr=0.1)
     model.attach(optimizer)  # optimizer.step() now also averages with a peer
 
