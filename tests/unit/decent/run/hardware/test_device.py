@@ -58,8 +58,6 @@ def test_fast_launcher_is_off_by_default_where_it_can_crash(monkeypatch, version
     imported_config = MagicMock(use_fast_triton_launcher=True)
     monkeypatch.setattr(os, "environ", {variable: users_value} if users_value else {})
     monkeypatch.setattr(cuda_driver, "sys", MagicMock(modules={"torch._inductor.config": imported_config}))
-    monkeypatch.setattr(device, "require_compiler", lambda _: None)
-    monkeypatch.setattr(device, "announce", str)
     monkeypatch.setattr(torch, "__version__", version)
 
     device.resolve_compile(Config(), World(0, 1, 0, 1, CUDA))
