@@ -34,13 +34,13 @@ class Net(nn.Module):
         return (x * self.late if step else x) @ self.table.weight.T
 
 
-def backward(module, rank, step):
+def backward(module, rank, step, n_micro_batches=N_MICRO_BATCHES):
     """Add the worker's own gradient of the step, in micro-batches."""
     generator = torch.Generator().manual_seed(1000 * rank + step)
-    for _ in range(N_MICRO_BATCHES):
+    for _ in range(n_micro_batches):
         idx = torch.randint(11, (5, 3), generator=generator).to(next(module.parameters()).device)
         loss = nn.functional.cross_entropy(module(idx, step).flatten(0, 1), idx.roll(1, 0).flatten())
-        (loss / N_MICRO_BATCHES).backward()
+        (loss / n_micro_batches).backward()
 
 
 def make_optimizer(name, module):
