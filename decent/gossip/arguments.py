@@ -65,7 +65,7 @@ def parse_arguments(
     try:
         built = build_topology(topology, dist.get_world_size(), local_world_size, island_size, tuple(shares), seed)
     except ValueError as error:  # It names a key of the TOML files, which is an argument here.
-        raise ValueError(str(error).removeprefix("train.")) from None
+        raise type(error)(str(error).removeprefix("train.")) from None
 
     args = Arguments(built, requested, seed)
     require_sendable(args.topology_for(args.first_codec), args.first_codec)

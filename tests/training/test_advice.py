@@ -10,6 +10,7 @@ import pytest
 import torch
 
 from scripts import sample
+from tests.support.checkpoints import run_in
 from tests.support.faults import as_source, at_call, send_signal
 from tests.support.launcher import VOCAB_SIZE, write_corpus
 from tests.unit.data.commands import run_main as prepare
@@ -289,3 +290,12 @@ def test_unwritten_best_model_without_a_checkpoint_is_said_to_be_lost(train, ove
     assert "No checkpoint has its weights" in run.line("could not be written")
     assert "after step 2," in run.line("Best saved model")
     assert run.sample(capsys) == str(run.dir)
+
+
+def test_slow_start_is_announced_once_and_not_at_a_resume(launcher, tmp_path):
+    for n_steps in (6, 12):
+        run = run_in(tmp_path, launcher, "train.optim.accum_steps=8", f"train.n_steps={n_steps}", n=2, code=0)
+
+    [warning] = [number for number, line in enumerate(run.log) if "config/decent-gpt2-tiny.toml" in line]
+    first_step = next(number for number, line in enumerate(run.log) if "] Step " in line)
+    assert warning < first_step
