@@ -26,8 +26,48 @@ if [ -z "${SLURM_JOB_ID:-}" ] || [ $# -lt 2 ] || ! command -v "$1" >/dev/null; t
     echo "usage: sbatch -A PROJECT scripts/[d-]16xA100.sh \$(which torchrun) CONFIG.toml [KEY=VALUE ...]" >&2
     exit 2
 fi
-torchrun=$1
+torchrun=$(command -v "$1")
 shift
+
+# Sends USR1 to this job's workers on this node, which makes the workers of all nodes save and exit. It finds them by
+# what torchrun gives them, so any wrappers or containers may stand in between.
+signal_workers() {
+    local pid
+    for pid in $(pgrep -f 'python[^ ]* -u '); do
+        grep -qxz "TORCHELASTIC_RUN_ID=$SLURM_JOB_ID" "/proc/$pid/environ" || continue # It is no worker of this job.
+        grep -q '^SigCgt:.*[2367abef]..$' "/proc/$pid/status" || continue # It cannot catch USR1 yet, and would die.
+        kill -USR1 "$pid" || true
+    done
+}
+
+# Repeats the signal in the background until this shell exits, because the workers may still be starting.
+stop_workers() {
+    (while kill -0 $$; do signal_workers; sleep 5; done &) &>/dev/null # The subshell leaves this shell's $! alone.
+}
+
+# Returns the exit code of a child process. A signal during a plain `wait` would end it, and might lose that code.
+wait_for_exit() {
+    while kill -0 "$1" 2>/dev/null; do sleep 0.5 || true; done
+    wait "$1"
+}
+
+# Each node runs this function: one torchrun, which starts one worker per GPU. If SLURM tracks processes by cgroups, its
+# signals to the node reach only this shell. Otherwise they also reach torchrun's wrappers, which must ignore them.
+run_node() {
+    local sigterm_marker=$1 torchrun=$2
+    shift 2
+
+    mark_sigterm() { [ "$SLURM_NODEID" != 0 ] || touch "$sigterm_marker"; }
+    trap stop_workers USR1
+    trap 'mark_sigterm; stop_workers' TERM
+
+    (trap '' USR1 TERM && exec "$torchrun" --node_rank="$SLURM_NODEID" "$@") &
+    wait_for_exit $!
+}
+
+requeue=no
+trap 'requeue=yes; stop_workers' USR1 # The time limit is near.
+trap stop_workers TERM                # The job is canceled or preempted. SLURM itself requeues a preempted job.
 
 cd "$SLURM_SUBMIT_DIR" # SLURM runs a copy of this file from its spool directory.
 hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
@@ -41,52 +81,36 @@ export TORCH_ELASTIC_SHUTDOWN_TIMEOUT="${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-300}" #
 export NCCL_IB_TIMEOUT="${NCCL_IB_TIMEOUT:-23}" # InfiniBand then retries for 4 minutes in an outage, instead of 30 s.
 sigterm_marker=$(mktemp -u) # This file appears on the first node when SLURM sends the workers SIGTERM.
 
-# Each node runs this function: one torchrun, which starts one worker per GPU. If SLURM tracks processes by cgroups, its
-# signals reach only this shell, which therefore forwards them to the workers.
-run_node() {
-    local sigterm_marker=$1 torchrun=$2
-    shift 2
-
-    trap '' USR1 # torchrun inherits this. USR1 would otherwise kill it.
-    "$torchrun" --node_rank="$SLURM_NODEID" "$@" &
-    local agent=$!
-
-    signal_workers() { pkill -USR1 -P "$agent"; }
-    mark_sigterm() { [ "$SLURM_NODEID" != 0 ] || touch "$sigterm_marker"; }
-    trap signal_workers USR1
-    trap 'mark_sigterm; signal_workers' TERM
-    wait_for_exit "$agent"
-}
-
-# Returns the exit code of a child process. A plain `wait` would also return after every trap.
-wait_for_exit() {
-    while kill -0 "$1" 2>/dev/null; do wait "$1" || true; done
-    wait "$1"
-}
+# The torchrun of a PyTorch module would start the module's Python, which lacks the packages of a venv on top of it. So
+# the workers get the venv's Python if its torch is the one that this torchrun belongs to.
+if [ -n "${VIRTUAL_ENV:-}" ]; then
+    python=$VIRTUAL_ENV/bin/python
+    torch=$("$python" -c 'from importlib.util import find_spec; print(find_spec("torch").origin)' 2>/dev/null) || true
+    if [ "${torch%/lib*/python*}/bin/torchrun" -ef "$torchrun" ]; then
+        export PYTHON_EXEC="${PYTHON_EXEC:-$python}"
+    fi
+fi
 
 # If one node fails, the whole job fails. The static rendezvous has no heartbeats that could time out in an outage.
 srun --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 \
     --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=1 \
-    bash -c "$(declare -f run_node wait_for_exit); run_node \"\$@\"" run_node "$sigterm_marker" \
-    "$torchrun" --nnodes="$SLURM_JOB_NUM_NODES" --nproc_per_node="$gpus" \
+    bash -c "$(declare -f signal_workers stop_workers wait_for_exit run_node); run_node \"\$@\"" run_node \
+    "$sigterm_marker" "$torchrun" --nnodes="$SLURM_JOB_NUM_NODES" --nproc_per_node="$gpus" \
     --rdzv_id="$SLURM_JOB_ID" --rdzv_backend=static --rdzv_endpoint="${hosts%%$'\n'*}:$port" \
     train.py "$@" &
-srun=$!
-
-# USR1, which srun forwards, makes the workers save and exit. It is repeated every 30 seconds, because a worker that is
-# still starting would miss it.
-requeue=no
-stop_workers() { while kill -USR1 "$srun"; do sleep 30; done &>/dev/null & }
-trap 'requeue=yes; stop_workers' USR1 # The time limit is near.
-trap stop_workers TERM                # The job is canceled or preempted. SLURM itself requeues a preempted job.
-wait_for_exit "$srun" # If srun has failed, the script exits here with its code.
+wait_for_exit $! # If srun has failed, the script exits here with its code.
 
 # Before version 24.05, SLURM signals only the workers when it preempts a job with a grace time, so the job must requeue
 # itself. This cannot loop forever: workers that exit with 0 have saved at least one new step, or have finished the run.
 # In the latter case the job starts once more, and exits at once.
 if [ "$requeue" = yes ] || [ -e "$sigterm_marker" ]; then
     rm -f "$sigterm_marker"
-    case $(squeue --noheader --jobs="$SLURM_JOB_ID" --format=%T,%r) in
-        RUNNING* | *TimeLimit | "") scontrol requeue "$SLURM_JOB_ID" ;; # Otherwise it is canceled, or SLURM requeues it.
+
+    # The job id of an array's last task also names the whole array.
+    job=$SLURM_JOB_ID
+    [ -z "${SLURM_ARRAY_JOB_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
+
+    case $(squeue --noheader --jobs="$job" --format=%T,%r) in
+        RUNNING* | *TimeLimit | "") scontrol requeue "$job" ;; # Otherwise it is canceled, or SLURM requeues it.
     esac
 fi
