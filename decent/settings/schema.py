@@ -25,7 +25,7 @@ class KeyFacts(NamedTuple):
         identifies_run: With another value, it is another run, which cannot resume in the same directory.
         affects_memory: With another value, the micro-batch size is searched for again.
         needs_gossip: Backends that do not gossip ignore it.
-        is_text: An override is taken as text, even if it looks like a number.
+        is_text: An override is taken as text, even if it looks like a number. That is the default for a str.
         stores_default: If False, a run's files omit the key while it has its default. Older copies of config.py, which
             refuse a key that they lack, can then read those files.
     """
@@ -80,7 +80,8 @@ class Section(BaseModel):
             if isinstance(field.annotation, type) and issubclass(field.annotation, Section):
                 facts |= {f"{name}.{inner}": value for inner, value in field.annotation.key_facts().items()}
             else:
-                facts[name] = cls._DEFAULT_FACTS._replace(**cast(_GivenFacts, field.json_schema_extra or {}))
+                defaults = cls._DEFAULT_FACTS._replace(is_text=field.annotation in (str, str | None))
+                facts[name] = defaults._replace(**cast(_GivenFacts, field.json_schema_extra or {}))
         return facts
 
     @classmethod
