@@ -20,7 +20,7 @@ from decent.models.facts import ARCHITECTURES, GPT2Architecture, Sizes, describe
 from decent.models.positions import UNUSED_POSITIONS, join_positions
 from decent.models.weights import Weights
 from decent.run import Config
-from decent.run.checkpoint.storage import list_checkpoints, read_index, read_mean
+from decent.run.checkpoint.storage import list_checkpoints, read_index, read_mean_model
 from decent.run.weights.architecture import names_activation, require_usable_weights
 from decent.run.weights.nanogpt import find_settings, normalize_names, read_checkpoint
 
@@ -201,7 +201,7 @@ def _has_unsupported_format(path: Path) -> bool:
 def _read_run_checkpoint(path: Path) -> SavedModel:
     """Read a checkpoint of train.py. Its model is the mean of the workers' models."""
     saved = read_index(path)
-    model = _with_all_positions(saved.about["model"], lambda: read_mean(saved)["model"])
+    model = _with_all_positions(saved.about["model"], lambda: read_mean_model(saved))
 
     warnings = (f"{path} is from step 0, so this run has not trained it",) if saved.step == 0 else ()
     return model._replace(assumptions=warnings, description=f"{path}, step {saved.step:,}")
