@@ -6,7 +6,7 @@ A wait follows from the machine's *cost*: the time for which nobody trained at i
     machine                  |      stay      | waits                    |
 
 Its first fault is an accident, and so is one after a stay of COST_FACTOR times its cost. After any other, it waits for
-that long. Either way, the run trains several times as long as this machine makes it stand still.
+the rest of that time. Either way, the run trains several times as long as this machine makes it stand still.
 """
 
 import math
@@ -93,13 +93,14 @@ class Quarantine:
         """Note that a machine has interrupted the run, and begin its wait unless that was an accident.
 
         Args:
-            is_lasting: whether it is known to be no accident.
+            is_lasting: whether it is known to be no accident, so that no stay makes up for it.
         """
         now_s = self._clock()
         record = self._record_of(visitor)
         record.drop_s = max(record.drop_s, now_s - self._progress_s)  # This drop is not over yet.
         if is_lasting or record.has_recent_fault:
-            record.until_s = now_s + max(MIN_WAIT_S, COST_FACTOR * record.cost_s)
+            credit_s = 0 if is_lasting else record.stay_s
+            record.until_s = now_s + max(MIN_WAIT_S, COST_FACTOR * record.cost_s - credit_s)
             record.n_exclusions += 1
 
         record.cause = cause

@@ -10,9 +10,10 @@ from decent.join.quarantine import Quarantine
 BEN = Visitor(machine_id="ben")
 EVENING_S = 276 * 60  # the README's run on two machines
 
-# The seconds of an entry and of a drop at 124M parameters on 20 Mbit/s: for a machine that keeps its state, for one
-# that gets the model in int8 or in bfloat16, and with streaming.
-at_real_size = pytest.mark.parametrize(("entry_s", "drop_s"), [(25, 30), (80, 30), (128, 30), (140, 45)])
+# The seconds of an entry and of a drop at 124M parameters on 20 Mbit/s, from docs/results/pauses.md. It gives a join,
+# and the sum of a drop and a return, which for streaming is another join. Gossip's 84 s are split about evenly.
+PAUSES_S = {"gossip-with-own-state": (44, 40), "gossip-with-the-model": (98, 40), "streaming": (186, 285 - 186)}
+at_real_size = pytest.mark.parametrize(("entry_s", "drop_s"), PAUSES_S.values(), ids=PAUSES_S)
 
 
 @pytest.fixture
@@ -49,21 +50,24 @@ def take_part(quarantine, clock):
 
 
 @at_real_size
-@pytest.mark.parametrize("outage_s", [0, 180])
+@pytest.mark.parametrize("outage_s", [0, 180, 240, 300])
 def test_friend_who_drops_every_half_hour_is_hardly_kept_waiting(
     take_part, quarantine, clock, entry_s, drop_s, outage_s
 ):
     waited_s = 0
     while clock.now_s < EVENING_S:
-        until_drop_s = -(clock.now_s + entry_s) % 1800
-        waited_s += take_part(entry_s, until_drop_s, drop_s)
-        clock.now_s += outage_s
+        stay_s = -(clock.now_s + entry_s) % 1800
+        could_return_s = clock.now_s + entry_s + stay_s + max(drop_s, outage_s)  # The outage begins with the drop.
+        take_part(entry_s, stay_s, drop_s)
+
+        clock.now_s = max(clock.now_s, could_return_s)
+        waited_s += clock.now_s - could_return_s
         quarantine.record_progress([])
     assert waited_s <= 0.05 * EVENING_S
 
 
 @at_real_size
-@pytest.mark.parametrize("stay_s", [0, 60, 300, 600, 1000])
+@pytest.mark.parametrize("stay_s", [0, 60, 300, 600, 1000, 1400])
 def test_friend_who_keeps_dropping_costs_the_others_at_most_a_fifth(take_part, clock, entry_s, drop_s, stay_s):
     standstill_s = 0
     while clock.now_s < EVENING_S:
@@ -73,17 +77,21 @@ def test_friend_who_keeps_dropping_costs_the_others_at_most_a_fifth(take_part, c
 
 
 def test_wait_follows_the_last_cost_and_does_not_grow(take_part, quarantine):
-    assert [take_part(entry_s, 10, 10) for entry_s in (90, 90, 90, 40, 2)] == [0, 500, 500, 250, 120]
+    assert [take_part(entry_s, 10, 10) for entry_s in (90, 90, 90, 40, 2)] == [0, 490, 490, 240, 120]
     assert quarantine.count_exclusions("ben") == 4
     assert quarantine.exclusion("cat") is None
 
 
 def test_only_a_stay_of_five_times_the_cost_makes_up_for_a_fault(take_part):
-    assert [take_part(80, stay_s, 20) for stay_s in (0, 501, 499, 499)] == [0, 0, 500, 500]
+    assert [take_part(80, stay_s, 20) for stay_s in (0, 501, 499, 499)] == [0, 0, 120, 120]
+
+
+def test_stay_counts_toward_the_wait(take_part):
+    assert [take_part(80, stay_s, 20) for stay_s in (0, 0, 100, 300)] == [0, 500, 400, 200]
 
 
 def test_long_hang_is_a_cost_and_no_stay(take_part):
-    assert [take_part(10, 200, drop_s) for drop_s in (10, 1200)] == [0, 5 * (10 + 600)]
+    assert [take_part(10, 200, drop_s) for drop_s in (10, 1200)] == [0, 5 * (10 + 600) - 200]
 
 
 def test_lasting_fault_is_no_accident(take_part):
