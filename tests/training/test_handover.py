@@ -2,6 +2,7 @@
 
 import re
 import shutil
+import signal
 
 import pytest
 import torch
@@ -11,7 +12,7 @@ from decent.join.history import History
 from decent.run.checkpoint.format import checkpoint_name
 from decent.run.checkpoint.handover import MAX_MISSED_STEPS, MAX_MISSED_STEPS_ON_SLOW_LINK, WARMUP_STEPS
 from tests.support.checkpoints import assert_equal, assert_means
-from tests.support.faults import CRASH, at_call, on_rank
+from tests.support.faults import CRASH, at_call, on_rank, send_signal
 from tests.support.friends import SLOW_LINK, Friends, disk
 from tests.support.launcher import ROOT
 from tests.support.samples import FILES, write_corpus
@@ -85,16 +86,23 @@ def test_newcomer_to_a_run_from_a_trained_model_gets_bfloat16(launcher, three_at
     assert_received(b, a.state["model"], n_bytes=2)
 
 
-def test_machine_may_miss_more_steps_on_a_slow_link(friends):
-    slow_link = SLOW_LINK.replace("2e4", "2e3")
+VERY_SLOW_LINK = SLOW_LINK.replace("2e4", "2e3")
+STOP_AT_ONCE = at_call(1, "DecentDP.mix", send_signal(signal.SIGTERM))
+
+
+@pytest.mark.parametrize("is_long_run", [True, False])
+def test_machine_may_miss_more_steps_on_a_slow_link_unless_the_run_is_short(friends, is_long_run):
     step = 4 + MAX_MISSED_STEPS_ON_SLOW_LINK
     friends.train("a", until=step - 1)
     friends.train("a", until=step)  # This start must not forget the one that b has left.
 
-    _, b = friends.train("ab", until=step + 1, first=slow_link)
-    assert_kept(b, *friends.saved("b", 4))
-    a, c = friends.train("ac", until=step + 2, first=slow_link)
-    assert_received(c, a.state["model"])
+    n_steps = 8 * MAX_MISSED_STEPS_ON_SLOW_LINK - (not is_long_run)
+    a, b, d = friends.train("abd", until=n_steps, first=VERY_SLOW_LINK + STOP_AT_ONCE, code=143)
+    assert_received(d, a.state["model"])
+    if is_long_run:
+        assert_kept(b, *friends.saved("b", 4))
+    else:
+        assert_received(b, a.state["model"])
 
 
 @pytest.mark.parametrize("averaging_s", [1, 20, 1000])

@@ -32,17 +32,26 @@ from decent.run.checkpoint.starts import HandoverStart
 
 WARMUP_STEPS = 20  # of a fresh optimizer's learning rate
 SLOW_TRANSFER_S = 30  # for one byte per parameter
+MAX_MISSED_FRACTION = 1 / 8  # of a run. The mean loses a part of the missed updates, which a short run cannot make up.
 
 
-def missed_steps_limit(cfg: Config, slowest: Connection | None = None) -> int:
-    """Return how many steps a machine may have missed and still keep its state."""
+def missed_steps_limit(cfg: Config, slowest: Connection | None = None, *, first_step: int = 0) -> int:
+    """Return how many steps a machine may have missed and still keep its state.
+
+    Args:
+        first_step: the step at which the run began: 0, unless it is a branch.
+    """
     # Survivors of a crash may be one step apart. After more, repairing streaming's outer state costs more than a model.
     if cfg.train.backend_facts.streams:
         return 1
 
     n_parameters = cfg.model.n_parameters(cfg.train.context_length)
     is_transfer_slow = slowest is not None and n_parameters / slowest.bytes_per_s > SLOW_TRANSFER_S
-    return MAX_MISSED_STEPS_ON_SLOW_LINK if is_transfer_slow else MAX_MISSED_STEPS
+    if not is_transfer_slow:
+        return MAX_MISSED_STEPS
+
+    fraction_of_run = math.floor(MAX_MISSED_FRACTION * (cfg.train.n_steps - first_step))
+    return max(MAX_MISSED_STEPS, min(MAX_MISSED_STEPS_ON_SLOW_LINK, fraction_of_run))
 
 
 def allows_int8(cfg: Config, saved: CheckpointIndex) -> bool:
