@@ -8,7 +8,8 @@ must agree on such a reference:
     "auto" has timed a step                  its choice                        the first codec's
     resuming with the same settings          the saved one                     the saved state
     resuming otherwise, or a new layout      the saved one, or the first       the mean of all ranks
-    other members, or a new split            the saved one, or the first       zero, which costs no transfer
+    other members                            the saved one, or the first       zero, which costs no transfer
+    a new split of the batch                 the same                          int1's own if the pairs stay, else zero
 
 From zero, int1 mixes only once its reference has converged: see codecs/int1.py.
 """
@@ -32,6 +33,9 @@ class ActiveCodec:
     """Switches and restarts the codec of an exchange. All ranks create it, and call its methods, together.
 
     Only choose(), clear_padding_(), settings() and state() may be called while an exchange is in flight.
+
+    Attributes:
+        replicas_differ: whether the ranks may hold different parameters. The owner sets it before each update.
     """
 
     def __init__(
@@ -44,7 +48,7 @@ class ActiveCodec:
         self._layout = layout
         self._averager = averager
         self._padding = self._find_padding()
-        self._members_changed = False  # If so, the ranks began with different parameters.
+        self.replicas_differ = False
 
         if tuner.pace is not None and tuner.pace.has_probed:
             exchange.restart(exchange.buffers)
@@ -68,13 +72,16 @@ class ActiveCodec:
             buffer.index_fill_(0, padding, 0)
 
     def weigh(self, shares: tuple[int, ...]) -> None:
-        """Start anew with these local batch sizes. The topology depends only on them, as it does after resuming."""
-        settings = self.settings()
+        """Continue with these local batch sizes. The topology depends only on them, as it does after resuming."""
         self._args = self._args._replace(topology=self._first_topology.with_shares(shares))
-        if self._members_changed:
-            self._start_from_zero(settings)
-        else:
+        if not self.replicas_differ:
             self._start_over()
+        elif self._int1_keeps_its_pairs():
+            state = self._exchange.state()  # A pair's reference is valid for any weights.
+            self._keep_choice([INT1], self._tuner.fragments)
+            self._exchange.codec.restart(self._exchange.buffers, state)
+        else:
+            self._start_from_zero(self.settings())
 
     def follow_layout(self) -> None:
         """Start anew on flat buffers that have been replaced."""
@@ -102,7 +109,7 @@ class ActiveCodec:
 
     def resume(self, saved: InFlight) -> bool:
         """Continue among the same members. Return whether the codec has got its saved state back."""
-        self._members_changed = False
+        self.replicas_differ = saved["step"] > 0 and "kind" in saved  # A mean of the ranks' states has no codec.
         if self._args.requested.is_auto:
             was_chosen = [dtype for dtype in self._args.requested.codecs if saved.get("kind") == self._signature(dtype)]
             self._keep_choice(was_chosen, saved["gossip_every"])
@@ -119,7 +126,7 @@ class ActiveCodec:
 
     def rejoin(self, saved: InFlight) -> None:
         """Continue among other members. A new one may bring a slower link, so "auto" then chooses again."""
-        self._members_changed = True
+        self.replicas_differ = True
         self._start_from_zero({} if saved.get("has_newcomers") else saved)
 
     # The transitions.
@@ -164,6 +171,11 @@ class ActiveCodec:
             global_mean = [buffer.clone() for buffer in self._exchange.buffers]
             self._averager.mean_(global_mean, "restarting the codec")
             self._exchange.restart(global_mean)
+
+    def _int1_keeps_its_pairs(self) -> bool:
+        """Return whether int1 has been chosen, and pairs the same ranks in the requested topology as it does now."""
+        is_chosen = self._exchange.comm_dtype == INT1 and self._tuner.fragments is not None
+        return is_chosen and self._args.topology_for(INT1).rounds == self._exchange.topology.rounds
 
     def _can_send(self, comm_dtype: torch.dtype | None) -> bool:
         try:

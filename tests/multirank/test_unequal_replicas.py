@@ -1,5 +1,6 @@
-"""After a change of members: sending a model, and gossip between replicas that have no common past."""
+"""After a change of members or of their batch sizes: sending a model, and gossip between replicas that differ."""
 
+import copy
 from dataclasses import replace
 from unittest.mock import patch
 
@@ -14,6 +15,7 @@ from decent.gossip.autotune import CodecChooser
 from decent.run.checkpoint import transfer
 from decent.run.checkpoint.format import Handover
 from tests.multirank.workers import in_workers
+from tests.support.replicas import train
 from tests.support.samples import FILES
 
 
@@ -153,3 +155,86 @@ def test_stored_state_of_a_bisection_continues():
         model.exchange()
     model.wait()
     torch.testing.assert_close(model.module.weight, saved["after_12_steps"])
+
+
+def wrap_for_int1(topology="ring", **options):
+    torch.manual_seed(0)
+    return DecentDP(nn.Linear(128, 64, bias=False).double(), topology, comm_dtype="int1", **options)
+
+
+def assert_new_split_follows_the_dense_reference(shares, island_size):
+    """The dense reference keeps its state, and only gets other weights."""
+    model = wrap_for_int1(island_size=island_size)
+    rank = World.from_env().rank
+    expected = model.module.weight.detach().flatten().repeat(len(shares), 1)
+    rounding = SignRounding(model.topology, expected)
+
+    for step in range(12):
+        if step == 6:
+            model.weigh(shares)
+            rounding._topology = model.topology
+        elif step > 0:
+            expected = rounding.average(expected, slice(None), step)
+
+        generator = torch.Generator().manual_seed(step)
+        updates = torch.randn(len(shares) // island_size, expected.shape[1], generator=generator) / 1000
+        expected = expected + updates.repeat_interleave(island_size, 0)
+        model.mix()
+        model.module.weight.data += updates[rank // island_size].view(64, 128)
+        model.exchange()
+
+    model.wait()
+    assert model.topology.shares == shares
+    torch.testing.assert_close(model.module.weight.flatten(), expected[rank], rtol=0, atol=1e-8)
+
+
+@in_workers(4)
+def test_new_split_keeps_the_references_of_int1_with_and_without_islands():
+    assert_new_split_follows_the_dense_reference((5, 1, 2, 3), island_size=1)
+    assert_new_split_follows_the_dense_reference((5, 4, 1, 2), island_size=2)
+
+
+@pytest.mark.extended
+@in_workers(4)
+def test_resuming_before_or_after_a_new_split_changes_nothing():
+    shares = (5, 4, 1, 2)
+    for island_size in (1, 2):
+        options = {"island_size": island_size, "fragments": 2}
+        model = wrap_for_int1(**options)
+        train(model, 5)
+        before = copy.deepcopy(model.training_state())
+        model.weigh(shares)
+        train(model, 8)
+        after = copy.deepcopy(model.training_state())
+        expected = train(model, 14)
+        model.wait()
+
+        for state, saved_shares in ((before, ()), (after, shares)):
+            resumed = wrap_for_int1(shares=saved_shares, **options)
+            resumed.load_training_state(state)
+            if not saved_shares:
+                resumed.weigh(shares)
+            assert "last_scales" not in resumed.in_flight()["past"]  # It does not bisect.
+            assert torch.equal(train(resumed, 14), expected)
+            resumed.wait()
+
+
+@pytest.mark.extended
+@in_workers(3)
+def test_new_split_restarts_int8_and_other_pairs_of_int1_without_moving_the_mean():
+    """Among three workers, `exp` has other pairs for unequal batch sizes than for equal ones."""
+    for comm_dtype in ("int8", "int1"):
+        model = DecentDP(nn.Linear(128, 64, bias=False).double(), "exp", comm_dtype=comm_dtype)
+        train(model, 5)
+        model.weigh((3, 2, 1))
+        assert ("last_scales" in model.in_flight()["past"]) == (comm_dtype == "int1")
+        with model.averaged():
+            mean = model.module.weight.clone()
+
+        distance = model.consensus_distance()
+        for _ in range(90):
+            model.mix()
+            model.exchange()
+        assert model.consensus_distance() < distance / 4
+        with model.averaged():
+            torch.testing.assert_close(model.module.weight, mean, rtol=0, atol=1e-8)

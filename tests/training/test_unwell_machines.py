@@ -5,6 +5,7 @@ import math
 import re
 
 import pytest
+import torch
 
 from decent.join.attempt import Attempt
 from decent.ranks.launch import Notes
@@ -99,6 +100,22 @@ def test_restart_keeps_the_new_shares(launcher, tmp_path):
     friends.train("abc", until=12, first=slow_down(1, range(99)))
     friends.train("abc", until=13)
     assert "all ranks: 10, 1, 10" in friends.run.errors[0]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("workers", [1, 2], ids=["workers", "islands"])
+def test_int1_keeps_its_references_through_a_new_split_and_the_next_restart(launcher, tmp_path, workers):
+    keys = ("train.shares=auto", "train.global_batch_size=24", f"train.island_size={workers}")
+    friends = make_friends(launcher, tmp_path, "int1", *keys, "log.checkpoint_interval=1", "log.keep_checkpoints=20")
+    speeds = on_ranks(range(workers), simulate_compute)
+    speeds += on_ranks(range(workers, 2 * workers), simulate_compute, slow_steps=range(99))
+    friends.train("ab", until=12, workers=workers, first=speeds)
+    assert len(splits(friends.run.errors[0])) == 1
+    friends.train("ab", until=14, workers=workers)
+
+    codec_states = [torch.load(path)["in_flight"]["past"] for path in tmp_path.glob("?/ours/checkpoint/*/worker-*.pt")]
+    assert len(codec_states) == 14 * 2 * workers
+    assert not any("last_scales" in state for state in codec_states)  # It never bisects.
 
 
 def test_fixed_shares_stay_but_the_status_shows_the_speeds(launcher, tmp_path):
