@@ -48,6 +48,7 @@ class Traffic:
 
     sent_bytes: float = 0.0  # payload, without protocol overhead
     wait_s: float = 0.0  # time for which compute stood still until other ranks' data had arrived
+    is_counted: bool = True  # False means that a total of 0 is unknown, since the backend may never add to it.
 
     def count_all_reduce(self, n_bytes: float, n_ranks: int) -> None:
         """Add what each rank sends in a ring all-reduce (Patarasuk & Yuan 2009)."""

@@ -1,6 +1,7 @@
 """Backends, updates and measurements that several tests of the library share."""
 
 import copy
+import time
 from pathlib import Path
 
 import torch
@@ -34,7 +35,10 @@ class LocalSGD(Replica):
     def exchange(self):
         with self._exchanging():
             if self.step % 3 == 0:
+                start_s = time.perf_counter()
                 self._mean_over_workers_(self._flat)
+                self.traffic.wait_s += time.perf_counter() - start_s
+                self.traffic.count_all_reduce(sum(x.nbytes for x in self._flat), dist.get_world_size())
                 self.n_means += 1
 
     def in_flight(self):

@@ -70,3 +70,14 @@ class TrainingClock:
     def read(self, step: int, tokens: int = 0) -> Reading:
         wait_s = self.traffic.wait_s + self.other_wait_s
         return Reading(step, self.train_time_s, self.traffic.sent_bytes, wait_s, self.data_wait_s, tokens)
+
+    def rates(self, start: Reading, end: Reading) -> Rates:
+        """Return the averages between two readings, with NaN for what the backend does not count."""
+        rates = Rates.between(start, end)
+        if self.traffic.is_counted:
+            return rates
+
+        return rates._replace(
+            sent_bytes_per_step=rates.sent_bytes_per_step if self.traffic.sent_bytes else math.nan,
+            network_wait_fraction=rates.network_wait_fraction if self.traffic.wait_s else math.nan,
+        )
