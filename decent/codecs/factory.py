@@ -5,32 +5,34 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decent.codecs.base import INT1, INT4, Cast, MomentumCodec, ParameterCodec
+from decent.codecs.base import INT1, INT4, Cast, CommDtype, MomentumCodec, ParameterCodec, name_of
 from decent.codecs.int1 import Signs, SignsWithFeedback
 from decent.codecs.int8 import AbsmaxInt8, ModuloInt8, plan_modulo
 from decent.topology import MOMENTUM_SIGN_GROUP, Topology, plan_group
 
 
 def build_parameter_codec(
-    comm_dtype: torch.dtype | None, topology: Topology, buffers: Sequence[Tensor], *, rank: int, device: torch.device
+    comm_dtype: CommDtype, topology: Topology, buffers: Sequence[Tensor], *, rank: int, device: torch.device
 ) -> ParameterCodec:
     """Return a rank's codec for flat buffers that are the same on all ranks. It keeps its state on `device`."""
     if not topology.has_peers:
         return Cast()
-    if comm_dtype in (torch.int8, INT4):
+
+    name = name_of(comm_dtype)
+    if name in ("int8", "int4"):
         return ModuloInt8(topology, buffers, device)
-    if comm_dtype == INT1:
+    if name == "int1":
         plans = [plan_group(topology, round_, rank) for round_ in range(topology.period)]
         return SignsWithFeedback(plans, rank, buffers, device)
     return Cast(comm_dtype)
 
 
-def build_momentum_codec(comm_dtype: torch.dtype | None, device: torch.device) -> MomentumCodec:
+def build_momentum_codec(comm_dtype: CommDtype, device: torch.device) -> MomentumCodec:
     """Return the codec for momentum that is sent along with parameters in comm_dtype."""
     return Signs(MOMENTUM_SIGN_GROUP, device) if comm_dtype == INT1 else AbsmaxInt8()
 
 
-def require_sendable(topology: Topology, comm_dtype: torch.dtype | None) -> None:
+def require_sendable(topology: Topology, comm_dtype: CommDtype) -> None:
     """Raise a ValueError unless the topology can be averaged in comm_dtype."""
     if comm_dtype is not None and topology.name == "complete":
         # Rounding inside an all-reduce would move the mean in every step, by as much as an update does.

@@ -14,11 +14,10 @@ must agree on such a reference:
 From zero, int1 mixes only once its reference has converged: see codecs/int1.py.
 """
 
-import torch
 from torch import Tensor
 
 from decent.backend import InFlight
-from decent.codecs.base import INT1, count_parts
+from decent.codecs.base import INT1, CommDtype, count_parts
 from decent.codecs.factory import require_sendable
 from decent.gossip.arguments import Arguments
 from decent.gossip.autotune import CodecChooser
@@ -140,7 +139,7 @@ class ActiveCodec:
         if self._exchange.codec.is_stateful:
             self._exchange.restart([buffer.new_zeros(()).expand_as(buffer) for buffer in self._exchange.buffers])
 
-    def _keep_choice(self, codecs: list[torch.dtype | None], fragments: int | None) -> None:
+    def _keep_choice(self, codecs: list[CommDtype], fragments: int | None) -> None:
         """Start over, and let "auto" continue with an earlier choice. `codecs` is empty if that no longer applies."""
         keeps_choice = self._args.requested.is_auto and bool(codecs) and fragments is not None
         comm_dtype = codecs[0] if keeps_choice else self._args.first_codec
@@ -155,7 +154,7 @@ class ActiveCodec:
         self._switch_to(self._args.first_codec)
         self._tuner.start_over()
 
-    def _switch_to(self, comm_dtype: torch.dtype | None) -> None:
+    def _switch_to(self, comm_dtype: CommDtype) -> None:
         """Plan the exchange for this codec, which begins as if all ranks held the same parameters."""
         previous_rounds = self._exchange.topology.rounds
         self._exchange.comm_dtype = comm_dtype
@@ -177,7 +176,7 @@ class ActiveCodec:
         is_chosen = self._exchange.comm_dtype == INT1 and self._tuner.fragments is not None
         return is_chosen and self._args.topology_for(INT1).rounds == self._exchange.topology.rounds
 
-    def _can_send(self, comm_dtype: torch.dtype | None) -> bool:
+    def _can_send(self, comm_dtype: CommDtype) -> bool:
         try:
             require_sendable(self._args.topology_for(comm_dtype), comm_dtype)
         except ValueError:
@@ -189,7 +188,7 @@ class ActiveCodec:
             return []
         return [find_padding(buffer, self._layout) for buffer in self._exchange.buffers]
 
-    def _signature(self, comm_dtype: torch.dtype | None) -> str:
+    def _signature(self, comm_dtype: CommDtype) -> str:
         """Return the settings on which a codec's state depends. Checkpoints store this string in a fixed format."""
         topology = self._exchange.topology
         node_size = topology.local_world_size if topology.name == "alternating-exp-ring" else 1

@@ -5,7 +5,7 @@ from typing import Literal, NamedTuple
 import torch
 import torch.distributed as dist
 
-from decent.codecs.base import INT1, parse_comm_dtype
+from decent.codecs.base import INT1, CommDtype, parse_comm_dtype
 from decent.codecs.factory import require_sendable
 from decent.gossip.autotune import Setting, first_codec
 from decent.ranks.world import World
@@ -21,10 +21,10 @@ class Arguments(NamedTuple):
     seed: int
 
     @property
-    def first_codec(self) -> torch.dtype | None:
+    def first_codec(self) -> CommDtype:
         return first_codec(self.requested.comm_dtype, self.topology)
 
-    def topology_for(self, comm_dtype: torch.dtype | None) -> Topology:
+    def topology_for(self, comm_dtype: CommDtype) -> Topology:
         """Return the topology as a codec can use it: int1 needs pairs."""
         return make_symmetric(self.topology) if comm_dtype == INT1 else self.topology
 
