@@ -78,6 +78,10 @@ class Boundaries(NamedTuple):
         """Return the part that describes a dataset. The rest is about generating text."""
         return Boundaries(self.begin, self.end)
 
+    def as_separated(self) -> "Boundaries":
+        """Return of_documents(), without `end` if seen_in() has found that only `begin` separates the documents."""
+        return Boundaries(self.begin, None if self.begin in self.other_ends else self.end)
+
     def seen_in(self, sample: Ids, model: "Boundaries") -> "Boundaries":
         """Return the boundaries in another program's token file, whose tokenizer and model only suggest them."""
         begins = [token for token in _distinct(self.begin, model.begin) if token in sample]
@@ -90,7 +94,8 @@ class Boundaries(NamedTuple):
 
     def trained_on(self, dataset: "Boundaries") -> "Boundaries":
         """Return the boundaries of this model after training on a dataset."""
-        ends = _distinct(*dataset.ends, *self.ends)
+        inherited_ends = [token for token in self.ends if token != dataset.begin]  # That would tell of this dataset.
+        ends = _distinct(*dataset.ends, *inherited_ends)
         end = self.end if dataset.end is None else dataset.end
         return Boundaries(dataset.begin, end, other_ends=tuple(token for token in ends if token != end))
 

@@ -24,6 +24,7 @@ from decent.files.run_records import read_settings
 
 CONFIG = "config.json"
 WEIGHTS = "model.safetensors"
+TRAINED_HERE = "trained_with_decent"  # The key in config.json that marks the export of a run of train.py.
 
 _SAFETENSORS_PATTERNS = (WEIGHTS, "model-*-of-*.safetensors")
 _PICKLE_PATTERNS = ("pytorch_model.bin", "pytorch_model-*-of-*.bin")
@@ -110,6 +111,13 @@ def count_embeddings(path: Path) -> int | None:
 def is_from_train_py(path: Path) -> bool:
     """Return whether a model is a run of train.py, one of its checkpoints, or its best_model.pth under any name."""
     return bool(_read_run_config(path)) or "model_config" in _peek(find_model_file(path))
+
+
+def is_export_of_a_run(path: Path) -> bool:
+    """Return whether a model is a Hugging Face model directory that export_hf has made from a run of train.py."""
+    with suppress(OSError, ValueError):
+        return TRAINED_HERE in json.loads((path / CONFIG).read_bytes())
+    return False
 
 
 def list_vocabularies(path: Path) -> list[Path]:

@@ -173,6 +173,7 @@ def test_documents_are_separated_as_the_model_has_learned(tmp_path, output_of, s
     output = output_of(evaluate, tmp_path, tmp_path / "a.jsonl")
     assert_loss(output, model, ids)
     assert "2 documents" in output.err
+    assert f"assumed to have learned documents of the form `<s>text{'</s>' * (EOS in separator)}`" in output.err
     assert output_of(sample, tmp_path, "--temperature=0", "--stop").out == f"{TEXT}\n"
 
 
@@ -252,6 +253,30 @@ def test_node_that_lacks_the_source_saves_its_ends_and_decoding_settings(root, l
         encoding = read_encoding(run.dir / "best_model.pth")
         assert encoding.boundaries.ends == (EOS, IM_END)
         assert encoding.decoding == {"repetition_penalty": 1.5}
+
+
+@pytest.mark.parametrize("end", [pytest.param([], marks=pytest.mark.extended), [EOS]], ids=["begin only", "both"])
+def test_all_models_of_a_run_are_scored_as_its_dataset_has_it(root, launcher, tmp_path, output_of, monkeypatch, end):
+    shutil.copy(root / "llama2/tokenizer.json", tmp_path)
+    for split in ("train", "val"):
+        np.array([BOS, *IDS, *end] * 20, "<u2").tofile(tmp_path / f"{split}.bin")
+    options = (f"init_from={root}/llama2", f"data_dir={tmp_path}", "train.n_steps=2")
+    run = launcher.run(*options, config=root / "tune.toml", code=0)
+    output_of(export_hf, run.dir, tmp_path / "export")
+
+    monkeypatch.setattr(evaluate, "_choose_next_token", None)
+    (tmp_path / "a.jsonl").write_text(f'"{TEXT}"\n' * 2)
+    for model in (run.dir, run.dir / "checkpoint", tmp_path / "export"):
+        output = output_of(evaluate, model, tmp_path / "a.jsonl")
+        assert f"; {len([*IDS, *end, BOS, *IDS])} tokens" in output.out
+        assert "assumed" not in output.err
+        assert "expects" not in output_of(evaluate, model, tmp_path / "val.bin").err
+
+
+def test_tuning_on_documents_with_an_end_replaces_the_record_of_those_without():
+    separated_by_begin = Boundaries(BOS, EOS, other_ends=(BOS,))
+    assert separated_by_begin.trained_on(separated_by_begin).as_separated() == Boundaries(BOS, None)
+    assert separated_by_begin.trained_on(Boundaries(BOS, EOS)).as_separated() == Boundaries(BOS, EOS)
 
 
 # --- Stored files ---
