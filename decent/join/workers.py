@@ -4,7 +4,9 @@ Every round still gets processes that have never trained. While they do, the spa
 """
 
 import ast
+import functools
 import json
+import os
 import socket
 import subprocess
 import sys
@@ -27,6 +29,9 @@ COMPILER = "torch._inductor.compile_fx"
 
 _SHIPPED_IMPORTS = ("torch", "config", "data", "decent", "model", "optim")  # of train.py, besides the standard library
 
+_AS_ONLY_WORKER = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": "1", "LOCAL_WORLD_SIZE": "1"}
+_OBSERVE_S = 120  # An import that takes longer is probably waiting for other workers.
+
 
 class Program(NamedTuple):
     """What every worker runs."""
@@ -34,6 +39,7 @@ class Program(NamedTuple):
     script: Path
     arguments: tuple[str, ...] = ()
     compiles: bool = False
+    sets_variables: bool = False  # see observe_variables()
 
 
 def begins_with_shipped_imports(script: Path) -> bool:
@@ -56,12 +62,32 @@ def begins_with_shipped_imports(script: Path) -> bool:
     return libraries[: len(_SHIPPED_IMPORTS)] == _SHIPPED_IMPORTS
 
 
+@functools.cache
+def observe_variables(script: Path) -> bool:
+    """Return whether importing a script, with config.py, model.py and their modules, sets environment variables.
+
+    torch reads many of those when one of its modules is imported, so a spare must then import nothing ahead. An import
+    that fails counts too. The answer holds for the whole command, which runs a snapshot of the sources.
+    """
+    observer = Path(__file__).with_name("observer.py")
+    command = [sys.executable, *python_arguments(observer), str(script)]
+    environment = os.environ | _AS_ONLY_WORKER
+    silence = subprocess.DEVNULL
+
+    with suppress(subprocess.SubprocessError):
+        subprocess.run(
+            command, env=environment, stdin=silence, stdout=silence, stderr=silence, timeout=_OBSERVE_S, check=True
+        )
+        return False
+    return True
+
+
 class Spare(SubprocessHandler):
     """A spare process. After assign(), torch's agent handles it like a worker that it has started itself."""
 
     def __init__(self, program: Program, environment: Mapping[str, str], local_rank: int) -> None:
         libraries = ()
-        if begins_with_shipped_imports(program.script):
+        if begins_with_shipped_imports(program.script) and not program.sets_variables:
             libraries = (*LIBRARIES, COMPILER) if program.compiles else LIBRARIES
 
         self._channel, self._other_end = socket.socketpair()
