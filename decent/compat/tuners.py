@@ -2,9 +2,7 @@
 
 from typing import cast
 
-import torch
-
-from decent.codecs.base import INT1
+from decent.codecs.base import INT1, CommDtype
 from decent.gossip.autotune import CodecChooser, Setting
 from decent.gossip.exchange import Exchange
 from decent.gossip.momentum import Moments
@@ -70,10 +68,10 @@ class AutoTuner:
         self._chooser = CodecChooser(exchange, requested)
 
     @property
-    def codecs(self) -> list[torch.dtype | None]:
+    def codecs(self) -> list[CommDtype]:
         return self._requested.codecs
 
-    def choose(self, moments: Moments | None) -> tuple[torch.dtype | None, int]:
+    def choose(self, moments: Moments | None) -> tuple[CommDtype, int]:
         self._exchange.moments = moments
         comm_dtype, choice = self._chooser.choose(self.pace)
         self._fragments.log_choice(*choice)

@@ -1,4 +1,4 @@
-"""decent/run/checkpoint/handover.py: how far behind a machine may be. tests/training/test_handover.py has whole runs."""
+"""decent/run/checkpoint/handover.py: how far behind a machine may be. tests/training/ has whole runs."""
 
 import pytest
 
