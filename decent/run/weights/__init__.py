@@ -4,5 +4,4 @@ best_model.py     best_model.pth
 pretrained.py     finding and reading a model for init_from and the scripts
 nanogpt.py        reading nanoGPT's checkpoints
 architecture.py   checking that such a model computes what ours does
-blank.py          building a model whose weights a checkpoint will replace
 """

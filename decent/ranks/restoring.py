@@ -1,0 +1,41 @@
+"""Sparing the broadcast of initial weights that are about to be overwritten.
+
+A backend starts all ranks from rank 0's tensors, and sends those that differ. The same seed gives other last bits on
+another CPU or build of torch, so every restart would send a whole model, only for a checkpoint to replace it:
+
+    Run.open          expect_weights(gpt)
+    the user's code   sees the weights as they were drawn
+    a backend         broadcasts only select_unrestored(module)
+    Run.resume        loads the module's state dict, then stop_expecting_weights()
+
+The note is kept here, and is no argument, so that it reaches a backend through any code that creates one.
+"""
+
+from weakref import WeakSet
+
+from torch import Tensor, nn
+
+_expecting: WeakSet[nn.Module] = WeakSet()
+
+
+def expect_weights(model: nn.Module) -> None:
+    """Promise to overwrite the state dict of the module that a backend gets: this model, or one that contains it."""
+    _expecting.add(model)
+
+
+def stop_expecting_weights() -> None:
+    _expecting.clear()
+
+
+def expects_weights(module: nn.Module) -> bool:
+    return not _expecting.isdisjoint(module.modules())
+
+
+def select_unrestored(module: nn.Module) -> list[Tensor]:
+    """Return the parameters and buffers that keep their values: all, or those that an expected state dict lacks."""
+    tensors = [*module.parameters(), *module.buffers()]
+    if not expects_weights(module):
+        return tensors
+
+    restored_ids = {id(value) for value in module.state_dict(keep_vars=True).values()}
+    return [tensor for tensor in tensors if id(tensor) not in restored_ids]

@@ -1,0 +1,68 @@
+"""A user's program that passes its own `wrap` to train.main(), and code that watches the start of any program."""
+
+import sys
+from pathlib import Path
+
+import torch
+from torch import nn
+
+from decent.run import job
+from tests.multirank.workers import bytes_received
+
+
+class Adapted(nn.Module):
+    """A user's module around the model. Its `noise` is in no checkpoint, and differs between the ranks."""
+
+    def __init__(self, gpt, rank):
+        super().__init__()
+        self.gpt = gpt
+        self.register_buffer("noise", torch.full((3,), float(rank)), persistent=False)
+
+    def forward(self, *args):
+        return self.gpt(*args)
+
+
+def wrap(gpt, cfg, world, optimizer):
+    """Train only the weights that a mask selects, which depends on the initial weights and on the random generator."""
+    import train
+
+    seen = {"weights": gpt.state_dict(), "generator": torch.get_rng_state()}
+    torch.save(seen, f"seen{world.rank}")
+
+    for p in gpt.parameters():
+        mask = (p.detach().abs() > 0.01) & (torch.rand_like(p) < 0.9)
+        p.register_hook(lambda grad, mask=mask: grad * mask)
+
+    model = train.data_parallel(Adapted(gpt, world.rank), cfg, world, optimizer)
+    assert not model.module.noise.any(), "every rank gets rank 0's buffer"
+    return model
+
+
+def draw_like_another_cpu():
+    """Change the last bits of all normally distributed initial weights."""
+    normal_ = nn.init.normal_
+    nn.init.normal_ = lambda x, mean=0, std=1, **_: normal_(x, mean, (1 + 2**-22) * std)
+
+
+def count_bytes_of_start():
+    """Write to a file how many bytes per parameter this rank receives from Run.open() to the end of Run.resume()."""
+    before = []
+
+    def open_run(run, *args, original=job.Run.open):
+        before.append(bytes_received())
+        return original(run, *args)
+
+    def resume(run, checkpoints, original=job.Run.resume):
+        step = original(run, checkpoints)
+        n_parameters = sum(p.numel() for p in checkpoints.model.parameters())
+        Path(f"received{run.world.rank}").write_text(str((bytes_received() - before[0]) / n_parameters))
+        return step
+
+    job.Run.open = open_run
+    job.Run.resume = resume
+
+
+if __name__ == "__main__":
+    import train
+
+    sys.exit(train.main(wrap=wrap))
