@@ -94,7 +94,8 @@ class Boundaries(NamedTuple):
 
     def trained_on(self, dataset: "Boundaries") -> "Boundaries":
         """Return the boundaries of this model after training on a dataset."""
-        inherited_ends = [token for token in self.ends if token != dataset.begin]  # That would tell of this dataset.
+        # Only the dataset says whether `begin` ends a document: see as_separated().
+        inherited_ends = [token for token in self.ends if token != dataset.begin]
         ends = _distinct(*dataset.ends, *inherited_ends)
         end = self.end if dataset.end is None else dataset.end
         return Boundaries(dataset.begin, end, other_ends=tuple(token for token in ends if token != end))

@@ -290,6 +290,13 @@ def test_boundaries_and_decoding_settings_that_29816cf_saved_are_read():
     assert encoding.decoding == {"repetition_penalty": 1.5}
 
 
+def test_stored_export_of_a_run_is_not_probed(tmp_path, output_of):
+    (tmp_path / "a.jsonl").write_text(f'"{TEXT}"\n' * 2)
+    output = output_of(evaluate, FILES / "export", tmp_path / "a.jsonl")
+    assert output.out == output_of(evaluate, FILES / "29816cf/best_model.pth", tmp_path / "a.jsonl").out
+    assert "assumed" not in output.err
+
+
 def test_dataset_and_model_from_before_begin_tokens_stay_without_them(tmp_path, output_of):
     old = shutil.copytree(FILES / "02de121-tokens", tmp_path / "old")
     assert TokenDataset(old / "data", 8, seed=1).encoding.boundaries == Boundaries(end=EOS)
