@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from scripts.lab import pauses
-from tests.support.launcher import wait_until
+from tests.support.launcher import ROOT, copy_checkout, wait_until
 from tests.support.machines import Commands, Machine, stopping
 
 pytestmark = pytest.mark.linux
@@ -75,6 +75,20 @@ def test_twenty_restarts_leave_no_process_behind_and_do_not_grow_the_command(lau
         first.send("TERM")
         first.exit_code()
         wait_until(lambda: not find_processes(first) and not find_processes(second))
+
+
+@pytest.mark.slow
+def test_variable_that_a_module_of_model_py_sets_reaches_the_compiler(launcher, tmp_path):
+    checkout = tmp_path / "checkout"
+    copy_checkout(checkout)
+    (checkout / "tuning.py").write_text('import os\nos.environ["TORCHDYNAMO_VERBOSE"] = "1"\n')
+    with open(checkout / "model.py", "a") as file:
+        file.write("import tuning, torch._dynamo\nprint('verbose:', torch._dynamo.config.verbose)\n")
+
+    with stopping(Machine(launcher, tmp_path / "first", step_s=0)) as [machine]:
+        machine.start(f"{Commands(launcher).lead.replace(str(ROOT), str(checkout))} train.n_steps=5")
+        assert machine.exit_code() == 0
+        assert re.findall(r"verbose: (\w+)", machine.output) == ["True"]
 
 
 def test_pause_counts_only_long_steps_after_the_event():
