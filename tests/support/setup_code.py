@@ -6,6 +6,7 @@ from pathlib import Path
 import torch
 from torch import nn
 
+from decent.replica.base import Replica
 from decent.run import job
 from tests.multirank.workers import bytes_received
 
@@ -54,8 +55,15 @@ def count_bytes_of_start():
 
     def resume(run, checkpoints, original=job.Run.resume):
         step = original(run, checkpoints)
-        n_parameters = sum(p.numel() for p in checkpoints.model.parameters())
-        Path(f"received{run.world.rank}").write_text(str((bytes_received() - before[0]) / n_parameters))
+        model = checkpoints.model
+
+        # The exchange that was in flight belongs to training. Two peers send each other equally much.
+        if isinstance(model, Replica):
+            model.wait()
+        n_bytes = bytes_received() - before[0] - model.traffic.sent_bytes
+
+        n_parameters = sum(p.numel() for p in model.parameters())
+        Path(f"received{run.world.rank}").write_text(str(n_bytes / n_parameters))
         return step
 
     job.Run.open = open_run

@@ -260,7 +260,7 @@ def test_all_models_of_a_run_are_scored_as_its_dataset_has_it(root, launcher, tm
     shutil.copy(root / "llama2/tokenizer.json", tmp_path)
     for split in ("train", "val"):
         np.array([BOS, *IDS, *end] * 20, "<u2").tofile(tmp_path / f"{split}.bin")
-    options = (f"init_from={root}/llama2", f"data_dir={tmp_path}", "train.n_steps=2")
+    options = (f"init_from={root}/llama2", f"data_dir={tmp_path}", "train.n_steps=3")
     run = launcher.run(*options, config=root / "tune.toml", code=0)
     output_of(export_hf, run.dir, tmp_path / "export")
 

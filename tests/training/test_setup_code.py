@@ -90,8 +90,8 @@ def test_restart_sends_no_model_although_the_initial_weights_differ(launcher, tm
         place = machines.train("ab", until=until, train_py=PROGRAMS[program], first=UNEQUAL_DRAWS + COUNTING)
         return float((place / "received1").read_text())
 
-    assert bytes_per_parameter(until=4) > 1.9  # The first start has to send them.
-    assert bytes_per_parameter(until=5) < 0.3
+    assert bytes_per_parameter(until=4) > 1  # The first start has to send them. Under `join` it rounds them first.
+    assert 0 < bytes_per_parameter(until=5) < 0.3
 
 
 @pytest.mark.extended
