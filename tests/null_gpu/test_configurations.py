@@ -42,7 +42,8 @@ SETUPS = [
 
 def test_no_configuration_is_left_out():
     shipped = {path.stem for path in ROOT.glob("config/*.toml")}
-    assert shipped - {setup.config for setup in SETUPS} == {"quickstart"}  # It is for CPUs.
+    for_cpus = {"quickstart", "gpt2-tiny", "decent-gpt2-tiny"}
+    assert shipped - {setup.config for setup in SETUPS} == for_cpus
 
 
 @pytest.fixture

@@ -27,7 +27,7 @@ def in_directory_with_a_run(tmp_path, monkeypatch):
 def test_users_file_is_replaced_only_if_named(refusal, default):
     main, arguments = COMMANDS[default]
     Path(default).write_text("mine")
-    assert f"--out {default}" in refusal(main, *arguments)
+    assert f"--out {default}" in refusal(main, *arguments, after_table=main is plot.main)
     assert Path(default).read_text() == "mine"
 
     assert main([*arguments, "--out", default]) == 0
@@ -46,7 +46,7 @@ def test_default_output_never_changes_a_linked_file(tmp_path, link):
 
 def test_added_extension_does_not_replace_another_file(refusal):
     Path("photo.png").write_text("mine")
-    assert "photo.png" in refusal(plot.main, "run", "--out", "photo")
+    assert "photo.png" in refusal(plot.main, "run", "--out", "photo", after_table=True)
     assert Path("photo.png").read_text() == "mine"
 
 
@@ -58,7 +58,7 @@ def test_failed_plot_keeps_the_old_file(monkeypatch, refusal):
 
     Path("a.png").write_text("older")
     monkeypatch.setattr("matplotlib.figure.Figure.savefig", fail_halfway)
-    refusal(plot.main, "run", "--out", "a.png")
+    refusal(plot.main, "run", "--out", "a.png", after_table=True)
     assert Path("a.png").read_text() == "older"
 
 
@@ -78,6 +78,6 @@ def test_named_link_or_pipe_is_written_to_and_kept():
 def test_dangling_link_is_named_with_its_target(tmp_path, refusal, default):
     main, arguments = COMMANDS[default]
     Path("plots").symlink_to("scratch")
-    line = refusal(main, *arguments, "--out", "plots/a.png")
+    line = refusal(main, *arguments, "--out", "plots/a.png", after_table=main is plot.main)
     assert " plots " in line
     assert f"{tmp_path}/scratch" in line

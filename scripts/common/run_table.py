@@ -1,0 +1,178 @@
+"""The table of `plot`: each run's results, their mean over seeds, and whether the runs can be compared."""
+
+from collections.abc import Sequence
+from math import isfinite, nan
+from statistics import fmean, stdev
+from typing import NamedTuple
+
+from scripts.common.run_files import RunFiles, read_recorded_facts
+
+Row = dict[str, str]
+
+# These settings name the method.
+METHOD = ("train.backend", "train.optim.name")
+
+# Repetitions of an experiment may differ in these settings. Whether their data is the same is checked separately.
+_SEED_AND_PATHS = ("train.seed", "dataset", "data_dir")
+
+
+class _TimeColumn(NamedTuple):
+    heading: str
+    unit_s: int
+    format_spec: str
+
+
+_HOURS = _TimeColumn("training hours", 3600, ".3f")
+_MINUTES = _TimeColumn("training minutes", 60, ".2f")
+
+
+class _Results(NamedTuple):
+    """A run's results up to one of its evaluations. Times leave out evaluations and checkpoints."""
+
+    last_loss: float
+    best_loss: float
+    ms_per_step: float | None
+    time_s: float | None
+
+
+def make_table(runs: list[RunFiles]) -> list[Row]:
+    """Return a row for each run, and then one for each group of runs that differ only in their seeds."""
+    times_s = [run.evaluations[-1].get("total_train_time_s", 0) for run in runs if run.evaluations]
+    time_column = _HOURS if max(times_s, default=0) >= _HOURS.unit_s else _MINUTES
+
+    rows = [_make_row(name_directory(run), [run], time_column) for run in runs]
+    for group in _group_repetitions(runs):
+        names = ", ".join(run.directory.resolve().name for run in group)
+        rows.append(_make_row(f"mean (sd) of {names}", group, time_column))
+    return rows
+
+
+def _make_row(name: str, runs: list[RunFiles], time_column: _TimeColumn) -> Row:
+    """Return the row of one run, or of the mean of several at the latest step at which all have been evaluated."""
+    steps_by_run = [{int(evaluation["step"]) for evaluation in run.evaluations} for run in runs]
+    common_steps = set.intersection(*steps_by_run)
+    step = max(common_steps, default=0)
+    results = [_results_at(run, step) for run in runs] if common_steps else []
+
+    config = runs[0].config
+    method = ", ".join(config[key] for key in METHOD)
+    n_steps = config["train.n_steps"]
+    times = [result.time_s / time_column.unit_s for result in results if result.time_s]
+
+    return {
+        "run": shorten_name(name),
+        "method": f"streaming {method}" if config.get("train.streaming") else method,
+        "steps": f"{step:,} of {n_steps:,}" if step < n_steps else f"{step:,}",
+        "last val loss": _format_mean([result.last_loss for result in results], ".4f"),
+        "best val loss": _format_mean([result.best_loss for result in results], ".4f"),
+        "ms/step": _format_mean([result.ms_per_step for result in results if result.ms_per_step], ",.1f"),
+        time_column.heading: _format_mean(times, time_column.format_spec),
+    }
+
+
+def _results_at(run: RunFiles, step: int) -> _Results:
+    evaluations = [evaluation for evaluation in run.evaluations if evaluation["step"] <= step]
+    losses = [evaluation["val_loss"] for evaluation in evaluations]
+    time_s = evaluations[-1].get("total_train_time_s")
+
+    return _Results(
+        last_loss=losses[-1] if is_number(losses[-1]) else nan,
+        best_loss=min(filter(is_number, losses), default=nan),
+        ms_per_step=1000 * time_s / step if time_s and step else None,
+        time_s=time_s,
+    )
+
+
+def _format_mean(values: Sequence[float], format_spec: str) -> str:
+    """Return a single value as it is, and several as their mean with the sample standard deviation in parentheses."""
+    if not values:
+        return ""
+    if not all(map(isfinite, values)):
+        return "NaN"
+
+    mean = format(fmean(values), format_spec)
+    return mean if len(values) == 1 else f"{mean} ({stdev(values):{format_spec}})"
+
+
+def _group_repetitions(runs: list[RunFiles]) -> list[list[RunFiles]]:
+    """Return the groups of runs that repeat one experiment with at least two seeds."""
+    runs_by_directory = {run.directory.resolve(): run for run in runs}  # A run that is named twice counts once.
+
+    groups: list[list[RunFiles]] = []
+    for run in runs_by_directory.values():
+        for group in groups:
+            if all(_is_same_experiment(run, member) for member in group):
+                group.append(run)
+                break
+        else:
+            groups.append([run])
+
+    return [group for group in groups if len({run.config["train.seed"] for run in group}) > 1]
+
+
+def _is_same_experiment(a: RunFiles, b: RunFiles) -> bool:
+    """Return whether two runs differ in nothing but their seeds, their names and their paths."""
+    keys = (a.config.keys() | b.config.keys()) - set(_SEED_AND_PATHS)
+    if any(a.config.get(key) != b.config.get(key) for key in keys):
+        return False
+    if len(_list_evaluation_sizes([a, b])) > 1:
+        return False
+
+    facts_a = read_recorded_facts(a.directory)
+    facts_b = read_recorded_facts(b.directory)
+    if facts_a and facts_b:
+        return facts_a == facts_b
+    return a.config["data_dir"] == b.config["data_dir"]
+
+
+def find_caveat(runs: list[RunFiles]) -> str | None:
+    """Return why the runs' validation losses cannot be compared with each other, if there is a reason."""
+    context_lengths = sorted({run.config["train.context_length"] for run in runs})
+    if len(context_lengths) > 1:
+        return (
+            "these validation losses are not comparable, because they were measured with different context lengths "
+            f"({', '.join(map(str, context_lengths))}): compare the models with evaluate.py --context-length"
+        )
+
+    sizes = _list_evaluation_sizes(runs)
+    if len(sizes) > 1:
+        return (
+            "these validation losses are not comparable, because they were measured with different numbers "
+            f"of sequences ({', '.join(map(str, sizes))}): see log.eval_steps and log.eval_full"
+        )
+
+    recorded = [read_recorded_facts(run.directory) for run in runs]
+    validation_data = sorted({facts.validation_data for facts in recorded if facts})
+    if len(validation_data) > 1:
+        return (
+            "these validation losses are not comparable, because they were measured on different data "
+            f"({'; '.join(validation_data)}): compare the models with evaluate.py"
+        )
+
+    # A run that has not recorded its data is assumed to share it with the runs that have the same path.
+    data_dirs = sorted({run.config["data_dir"] for run in runs})
+    identified_dirs = {run.config["data_dir"] for run, facts in zip(runs, recorded, strict=True) if facts}
+    if len(data_dirs) > 1 and identified_dirs != set(data_dirs):
+        return f"these validation losses are comparable only if {' and '.join(data_dirs)} have the same validation data"
+    return None
+
+
+def _list_evaluation_sizes(runs: list[RunFiles]) -> list[float]:
+    """Return the distinct numbers of validation sequences, as far as the runs have recorded them."""
+    return sorted({evaluation.get("val_sequences", 0) for run in runs for evaluation in run.evaluations} - {0})
+
+
+def is_number(x: object) -> bool:
+    """Return whether a metric is finite. JSON has no NaN, so metrics.jsonl stores it as null."""
+    return isinstance(x, int | float) and isfinite(x)
+
+
+def name_directory(run: RunFiles) -> str:
+    return "/".join(run.directory.resolve().parts[-2:])
+
+
+def shorten_name(name: str) -> str:
+    """Return a name as one printable line. A long name loses its middle, since names tend to differ at their ends."""
+    name = " ".join(name.split())
+    name = "".join(character if character.isprintable() else "\ufffd" for character in name)
+    return name if len(name) <= 50 else f"{name[:24]}...{name[-23:]}"

@@ -1,0 +1,100 @@
+"""scripts/common/run_table.py: units, means over seeds, and which runs count as comparable."""
+
+import json
+from math import nan
+
+import pytest
+
+from scripts.common.run_files import read_run
+from scripts.common.run_table import find_caveat, make_table
+from tests.support.run_dirs import write_run
+
+
+def make_run(directory, *overrides, recorded=None, **options):
+    """Return a run. `recorded` has the workers and the identities of both splits for a checkpoint, as in "4 a b"."""
+    write_run(directory, *overrides, **options)
+    if recorded:
+        n_workers, train, val = recorded.split()
+        position = {"order": f"{train}; random", "datasets": [{"train": train, "val": val}]}
+        checkpoint = directory / "checkpoint/step-000000010"
+        checkpoint.mkdir(parents=True)
+        index = {"about": {"data_position": position}, "workers": [{}] * int(n_workers)}
+        (checkpoint / "index.json").write_text(json.dumps(index))
+    return read_run(directory)
+
+
+def means(runs):
+    return make_table(runs)[len(runs) :]
+
+
+@pytest.mark.parametrize(
+    ("n_evaluations", "heading", "cells"),
+    [(59, "training minutes", ["3.00", "59.00"]), (60, "training hours", ["0.050", "1.000"])],
+)
+def test_longest_run_decides_the_unit_of_time(tmp_path, n_evaluations, heading, cells):
+    runs = [make_run(tmp_path / "short"), make_run(tmp_path / "long", losses=[5] * n_evaluations)]
+    assert [row[heading] for row in make_table(runs)] == cells
+
+
+def test_each_experiment_gets_the_mean_and_standard_deviation_of_its_seeds(tmp_path):
+    losses = {1: (6, 3, 4), 2: (6, 5, 5), 3: (6, 7, 6)}
+    runs = [
+        make_run(tmp_path / f"{name}{seed}", f"train.backend={backend}", f"train.seed={seed}", losses=losses[seed])
+        for seed in losses
+        for name, backend in (("ddp", "pytorchddp"), ("gossip", "decentdp"))
+    ]
+    ddp, gossip = means(runs)
+
+    assert (ddp["run"], ddp["method"]) == ("mean (sd) of ddp1, ddp2, ddp3", "pytorchddp, accumadamw")
+    assert gossip["run"] == "mean (sd) of gossip1, gossip2, gossip3"
+    assert (gossip["last val loss"], gossip["best val loss"]) == ("5.0000 (1.0000)", "4.6667 (1.5275)")
+
+
+@pytest.mark.parametrize(
+    ("losses", "steps", "mean"),
+    [((8, 7), "20 of 30", "6.0000 (1.4142)"), ((8, 7, nan), "30", "NaN"), ((), "0 of 30", "")],
+)
+def test_mean_is_taken_at_a_step_that_all_seeds_have_reached(tmp_path, losses, steps, mean):
+    [row] = means([make_run(tmp_path / "a", "train.seed=1"), make_run(tmp_path / "b", "train.seed=2", losses=losses)])
+    assert (row["steps"], row["last val loss"]) == (steps, mean)
+
+
+def test_run_that_is_named_twice_counts_once(tmp_path):
+    a = make_run(tmp_path / "a", "train.seed=1")
+    b = make_run(tmp_path / "b", "train.seed=2")
+    assert [row["run"] for row in means([a, b, a])] == ["mean (sd) of a, b"]
+
+
+@pytest.mark.parametrize(
+    ("setting", "recorded", "is_repetition", "caveat"),
+    [
+        ("log_dir=elsewhere", "4 train val", True, None),
+        ("data_dir=copy", "4 train val", True, None),
+        ("log_dir=elsewhere", None, True, None),
+        ("data_dir=copy", None, False, "comparable only if"),
+        ("log_dir=elsewhere", "4 train other", False, "different data (other; val)"),
+        ("log_dir=elsewhere", "4 other val", False, None),
+        ("log_dir=elsewhere", "8 train val", False, None),
+        ("train.lr_schedule.lr=0.5", "4 train val", False, None),
+        ("train.seed=1", "4 train val", False, None),
+    ],
+)
+def test_recorded_identity_decides_and_else_the_path(tmp_path, setting, recorded, is_repetition, caveat):
+    runs = [
+        make_run(tmp_path / "a", "train.seed=1", recorded="4 train val"),
+        make_run(tmp_path / "b", "train.seed=2", setting, recorded=recorded),
+    ]
+    assert len(means(runs)) == is_repetition
+    if caveat:
+        assert caveat in find_caveat(runs)
+    else:
+        assert find_caveat(runs) is None
+
+
+def test_real_runs_on_copies_of_a_dataset_are_repetitions(launcher, tmp_path):
+    (tmp_path / "copy").symlink_to(launcher.corpus)
+    directories = [launcher.compare_with().dir, launcher.run("train.seed=7", f"data_dir={tmp_path}/copy", code=0).dir]
+    runs = [read_run(directory) for directory in directories]
+
+    assert len(means(runs)) == 1
+    assert find_caveat(runs) is None
