@@ -13,12 +13,17 @@ IS_INSTALLED = (_SOURCE_DIR.parent.parent / "decent_dp.py").exists()
 # An installed package must not hold datasets, so they go below the working directory.
 FOLDER = Path("data") if IS_INSTALLED else _SOURCE_DIR
 
+# The directory of the State of the Union addresses for each small vocabulary. The name sotu-1024 belongs to the
+# corpus of docs/results/small.toml, which has no end-of-text token.
+SMALL_SOTU_NAMES = {4096: "sotu-4096", 1024: "sotu-1k"}
+
 
 def how_to_make(path: Path) -> str:
     """Return advice on how to create a missing or damaged .bin file."""
     built_in = sorted(script.parent.name for script in _SOURCE_DIR.glob("*/prepare.py"))
     commands = {name: command_to_prepare(name) for name in built_in}
-    commands["sotu-4096"] = f"{commands['sotu']} --vocab-size 4096"
+    for vocab_size, name in SMALL_SOTU_NAMES.items():
+        commands[name] = f"{commands['sotu']} --vocab-size {vocab_size}"
 
     dataset = path.absolute().parent.name
     out = shlex.quote(str(path.parent))
