@@ -40,6 +40,7 @@ class Arm(Section):
     program: str = "train"  # or a module that customizes train.py, such as scripts.lab.powersgd, and its arguments
     against: str | None = None  # reference variant for the paired difference; default: the study's first
     tuned_as: str | None = None  # variant whose best grid point is reused, where tuning would take too long
+    lr: Positive | None = None  # a rate of the study's grid that was tuned elsewhere, and replaces the search
     outer: dict[str, float] | None = None  # legacy spelling of DiLoCo's train.outer_* keys
 
 
@@ -89,8 +90,11 @@ class Study(Section):
     def tune(self, arm: Arm, results: Results) -> tuple[Settings, list[Trial]]:
         """Return the best grid point so far, and the runs that are needed to continue the search."""
         tuned_arm = next((other for other in self.arms if other.name == arm.tuned_as), arm)
-        best = (len(self.lr) // 2, len(self.embedding_lr_factor) // 2)
+        middle_factor = len(self.embedding_lr_factor) // 2
+        if tuned_arm.lr is not None:
+            return (self.lr.index(tuned_arm.lr), middle_factor), []
 
+        best = (len(self.lr) // 2, middle_factor)
         while neighbors := self._neighbors(best):
             trials = {point: self.trial(tuned_arm, point, self.tuning_seed) for point in [best, *neighbors]}
             missing = [trial for trial in trials.values() if trial not in results]
@@ -280,6 +284,9 @@ def _check_references(study: Study, arm: Arm) -> None:
     for key, name in (("against", arm.against), ("tuned_as", arm.tuned_as)):
         if name is not None and name not in names:
             raise ValueError(f'{key} = "{name}" is not a variant of this study: use one of {names}')
+
+    if arm.lr is not None and arm.lr not in study.lr:
+        raise ValueError(f"lr = {arm.lr} is not in the study's grid: use one of {study.lr}")
 
     reference = study.arms[names.index(arm.against)] if arm.against else study.arms[0]
     seeds = arm.seeds or study.seeds
