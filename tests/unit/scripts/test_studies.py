@@ -8,12 +8,14 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from config import load_config
 from scripts import experiments
 from scripts.common.markdown_table import markdown
 from scripts.common.renamed_studies import current_page
 from scripts.experiments import largest_rise
 from scripts.lab import race
 from scripts.lab.plan import Arm, Plan, Study, read_plan
+from scripts.lab.trials import configure
 from tests.support.docs import commands, earlier_commands
 from tests.support.launcher import ROOT
 from tests.support.studies import write_plan
@@ -53,6 +55,12 @@ def test_variant_with_tuned_as_needs_no_tuning_runs():
     short, long = plan.arms[0], plan.arms[1].model_copy(update={"tuned_as": "a"})
     results = simulate_runs(plan, short, lambda i, j, _: i)
     assert plan.next_trials(long, results) == [plan.trial(long, (0, 0), seed) for seed in plan.seeds]
+
+
+def test_variant_with_a_given_rate_needs_no_tuning_runs():
+    plan = study(3, 1)
+    arm = plan.arms[0].model_copy(update={"lr": 4.0})
+    assert plan.next_trials(arm, {}) == [plan.trial(arm, (2, 0), seed) for seed in plan.seeds]
 
 
 def test_differences_are_paired_by_seed():
@@ -103,6 +111,7 @@ def test_summary_has_a_column_for_each_study_once_all_are_finished():
         (('"[ring]"', '"exp"'), '"exp"'),
         (('"[ring]"', '"ring", against = "ddp"'), 'against = "ddp"'),
         (('"[ring]"', '"ring", seeds = [99]'), "seeds = [99]"),
+        (('"[ring]"', '"ring", lr = 0.5'), "lr = 0.5"),
         (("train.n_steps=3", "train.steps=3"), "train.steps"),
         (("[studies.a]", '[summaries.all]\nb = "B"\n[studies.a]'), "summaries.all.b"),
     ],
@@ -177,6 +186,30 @@ def test_page_of_a_shipped_plan_shows_its_stored_runs(path):
         page = (path.parent / (getattr(study, "page", None) or plan_page)).read_text(encoding="utf-8")
         if f"<!-- {name} -->" in page:
             assert f"<!-- {name} -->\n{markdown(study.table(results))}\n" in page
+
+
+def configure_arms(plan_name, study_name):
+    """Return the configuration of every reported run of a shipped study."""
+    path = ROOT / f"docs/results/{plan_name}.toml"
+    plan, config = read_plan(path)
+    trials_by_arm = plan.studies[study_name].reported_trials(experiments.read_results(path.with_suffix(".jsonl")))
+    return [configure(config, trial) for trials in trials_by_arm.values() for trial in trials]
+
+
+def load_arm(cfg, size):
+    """Return the shipped configuration of this size that has the backend of `cfg`."""
+    prefix = "decent-" if cfg.train.backend_facts.gossips else ""
+    return load_config(ROOT / f"config/{prefix}gpt2-{size}.toml")
+
+
+def test_study_of_the_papers_arms_has_the_shipped_optimizers():
+    for cfg in configure_arms("adamw", "shipped"):
+        assert dict(cfg.train.optim) == dict(load_arm(cfg, "small").train.optim)
+
+
+def test_study_of_the_laptops_arms_differs_from_the_shipped_files_only_in_its_seeds():
+    for cfg in configure_arms("tiny", "tiny"):
+        assert cfg.by_key() == load_arm(cfg, "tiny").with_train_keys(seed=cfg.train.seed).by_key()
 
 
 def test_present_and_earlier_report_commands_leave_the_pages_as_they_are(tmp_path, monkeypatch):
