@@ -1,0 +1,72 @@
+"""Weights & Biases never costs a run, and learns how a sweep's trial has ended. The server is a stand-in."""
+
+import signal
+
+import pytest
+
+from tests.support.checkpoints import run_in
+from tests.support.faults import at_call, send_signal
+from tests.support.launcher import assert_refused, free_port
+from tests.support.wandb_server import logged_in_at, serve_wandb
+
+pytestmark = pytest.mark.extended
+
+IMPATIENT = "import decent.run.reporting.wandb_run as wandb_run; wandb_run.CONNECT_TIMEOUT_S = 1"
+TRIAL = {"WANDB_SWEEP_ID": "sweep", "WANDB_RUN_ID": "trial"}
+
+
+@pytest.fixture
+def server():
+    with serve_wandb() as server:
+        yield server
+
+
+def assert_logged_offline(run, run_id=""):
+    [warning] = [line for line in run.log if "WARN" in line and "Weights & Biases" in line]
+    assert f"wandb sync {run.dir}/wandb/offline-run-*" in warning
+    [record] = run.dir.glob(f"wandb/offline-run-*{run_id}/*.wandb")
+    assert b"val_loss" in record.read_bytes()
+
+
+def test_run_without_internet_is_logged_offline(launcher, tmp_path):
+    run = run_in(tmp_path, launcher, "log.wandb_log=true", env=logged_in_at(free_port()), first=IMPATIENT, code=0)
+    assert_logged_offline(run)
+
+
+@pytest.mark.parametrize(
+    "failures",
+    [{"": 503}, {"": 403}, {"": 401}, {"upsertBucket": 503}],
+    ids=["outage", "proxy", "revoked key", "outage after the login"],
+)
+def test_resumed_run_is_logged_offline_under_its_id(launcher, tmp_path, server, failures):
+    env = logged_in_at(server.server_port)
+    run = run_in(tmp_path, launcher, "log.wandb_log=true", "train.n_steps=5", env=env, code=0)
+    [online] = run.dir.glob("wandb/run-*")
+    assert server.reported("exitcode") == [0]
+
+    server.failures = failures
+    run_in(tmp_path, launcher, "log.wandb_log=true", env=env | {"WANDB_INIT_TIMEOUT": "3"}, first=IMPATIENT, code=0)
+    assert_logged_offline(run, run_id=online.name.rpartition("-")[2])
+
+
+def test_new_run_with_a_rejected_key_is_refused(launcher, server):
+    server.failures = {"": 401}
+    assert_refused(launcher.run("log.wandb_log=true", env=logged_in_at(server.server_port)), "log.wandb_log", "401")
+
+
+@pytest.mark.parametrize(
+    ("number", "exit_code", "is_preempted"),
+    [(signal.SIGTERM, 143, True), (signal.SIGUSR1, 0, True), (signal.SIGINT, 130, False)],
+)
+def test_trial_is_reported_as_finished_only_at_its_end(launcher, tmp_path, server, number, exit_code, is_preempted):
+    arguments = ("log.wandb_log=true", f"log_dir={tmp_path}")
+    env = logged_in_at(server.server_port) | TRIAL
+    launcher.run(*arguments, n=2, env=env, first=at_call(2, "DecentDP.mix", send_signal(number)), code=exit_code)
+    assert any(server.reported("preempting")) == is_preempted
+    assert server.reported("exitcode") == [128 + number]
+
+    server.streamed.clear()
+    resumed = launcher.run(*arguments, n=2, env=env, code=0)
+    assert "Resumed from" in resumed.errors[0]
+    assert not any(server.reported("preempting"))
+    assert server.reported("exitcode") == [0]
