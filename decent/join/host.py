@@ -18,8 +18,8 @@ from decent.join.orders import Orders
 from decent.join.overview import Overview
 from decent.join.status import Status
 from decent.join.survey import survey
-from decent.join.version import Version
 from decent.ranks.launch import Note
+from decent.run.code_version import Version
 from decent.run.reporting.run_log import LINE_FORMAT
 
 

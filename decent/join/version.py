@@ -1,54 +1,10 @@
 """Tells a machine with other code which side differs, and what to do. The hash in RunFacts decides that it differs."""
 
-import functools
-import os
-import subprocess
-from collections.abc import Mapping, Sequence
-from contextlib import suppress
-from pathlib import Path
-from typing import NamedTuple
+from collections.abc import Sequence
 
-from decent.run.elastic import PROGRAM_PACKAGES, hash_sources
+from decent.run.code_version import Version
 
-_PROGRAM_PATHS = ("train.py", *PROGRAM_PACKAGES, *(f"{name}.py" for name in PROGRAM_PACKAGES))
 _MAX_NAMED_FILES = 3
-
-
-class Version(NamedTuple):
-    """The state of a machine's checkout when its command started."""
-
-    commit: str = ""  # It is empty if the program is not a git checkout.
-    changes: Mapping[str, str] = {}  # a hash of each source file that differs from the commit, by its path
-
-
-@functools.cache
-def running_version() -> Version:
-    """Return the version of this program. The first call counts, because the checkout may change later."""
-    return find_version(Path(__file__).resolve().parents[2])
-
-
-def running_commit() -> str:
-    return running_version().commit
-
-
-def find_version(root: Path) -> Version:
-    """Return the version of the program in `root`."""
-    if not (root / ".git").exists():
-        return Version()
-
-    def git(*arguments: str) -> str:
-        output = subprocess.check_output(["git", *arguments], cwd=root, stderr=subprocess.DEVNULL)
-        return output.decode(errors="replace")
-
-    with suppress(OSError, subprocess.CalledProcessError):
-        commit = git("rev-parse", "--short=12", "HEAD").strip()
-        edited = git("diff", "--name-only", "-z", "HEAD", "--", *_PROGRAM_PATHS)
-        added = git("ls-files", "--others", "--exclude-standard", "-z", "--", *_PROGRAM_PATHS)
-
-        names = [name for name in (edited + added).split("\0") if name.endswith(".py")]
-        changes = {name: hash_sources([root / name]) if os.path.isfile(root / name) else "removed" for name in names}
-        return Version(commit=commit, changes=changes)
-    return Version()
 
 
 def explain_difference(local: Version, first: Version) -> str:

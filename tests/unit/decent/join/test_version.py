@@ -6,7 +6,8 @@ import subprocess
 
 import pytest
 
-from decent.join.version import Version, explain_difference, find_version
+from decent.join.version import explain_difference
+from decent.run.code_version import Version, find_version
 
 pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs git")
 

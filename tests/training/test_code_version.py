@@ -1,0 +1,76 @@
+"""A run records its code, and a resume says if that has changed."""
+
+import json
+import shutil
+import subprocess
+import sys
+
+import pytest
+
+from decent.files.packages import project_version
+from decent.ranks.launch import Note, Notes
+from decent.run.code_version import Version, find_version
+from tests.support.checkpoints import run_in
+from tests.support.front_files import importing_from
+from tests.support.launcher import ROOT
+
+CHANGED = "has changed since the checkpoint"
+
+
+def code_lines(run):
+    return [line.partition("] Code: ")[2] for line in run.log if "] Code: " in line]
+
+
+def saved_code(run):
+    return json.loads(max(run.dir.glob("checkpoint/*/index.json")).read_text())["about"]["code"]
+
+
+def test_resume_names_the_earlier_code_only_after_an_edit(launcher, tmp_path):
+    (mine := tmp_path / "mine").mkdir()
+    for name in ("train.py", "model.py", "config.py"):
+        shutil.copy(ROOT / name, mine)
+    copies = {"train_py": mine / "train.py", "first": importing_from(mine), "code": 0}
+
+    run = run_in(tmp_path / "log", launcher, "train.n_steps=3", code=0)
+    original = saved_code(run)
+    assert (original["version"], original["commit"]) == (project_version(), find_version(ROOT).commit)
+
+    (mine / "unused.py").touch()
+    run_in(tmp_path / "log", launcher, "train.n_steps=4", "train.optim.name=muon", n=2, **copies)
+
+    with open(mine / "model.py", "a") as file:
+        file.write("# an edit\n")
+    run_in(tmp_path / "log", launcher, "train.n_steps=5", **copies)
+
+    first, moved, edited = code_lines(run)
+    assert all(original[key] in first for key in ("version", "commit", "source_hash"))
+    assert moved == first
+    assert saved_code(run)["source_hash"] in edited.partition(CHANGED)[0]
+    assert first in edited.partition(CHANGED)[2]
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    "command",
+    [
+        ["-m", "decent", "train"],
+        ["-m", "decent", "launch", "--nproc_per_node=1", "train.py"],
+        ["-m", "cProfile", "-o", "{tmp_path}/profile", "train.py"],
+        ["-c", "import sys, train; sys.exit(train.main())"],
+    ],
+    ids=["train", "launch", "profiler", "import"],
+)
+def test_launcher_does_not_change_the_code(launcher, tmp_path, command):
+    _, *arguments = launcher.arguments(None, ("train.n_steps=3", f"log_dir={tmp_path}/log", "log.run_name=run"))
+    command = [word.format(tmp_path=tmp_path) for word in command]
+    subprocess.run([sys.executable, *command, *arguments], cwd=ROOT, check=True)
+
+    first, second = code_lines(run_in(tmp_path / "log", launcher, "train.n_steps=4", code=0))
+    assert first == second
+
+
+def test_worker_of_join_records_the_commit_at_which_the_command_started(launcher, tmp_path):
+    notes = Notes(tmp_path)
+    notes.write(Note.VERSION, Version("0123456789ab", {"model.py": "1"}))
+    run = launcher.run("train.n_steps=3", env=notes.environment(), code=0)
+    assert "commit 0123456789ab with uncommitted changes" in code_lines(run)[0]
