@@ -13,6 +13,7 @@ from decent.run.code_version import Version, find_version
 from tests.support.checkpoints import run_in
 from tests.support.front_files import importing_from
 from tests.support.launcher import ROOT
+from tests.support.samples import FILES, write_corpus
 
 CHANGED = "has changed since the checkpoint"
 
@@ -67,6 +68,22 @@ def test_launcher_does_not_change_the_code(launcher, tmp_path, command):
 
     first, second = code_lines(run_in(tmp_path / "log", launcher, "train.n_steps=4", code=0))
     assert first == second
+
+
+@pytest.mark.parametrize(
+    ("sample", "earlier"),
+    [("86c0a8d", ""), ("e333a3d2", ", and was version 0.6.0, commit e333a3d2931a, source hash 2a2700e12f474252")],
+    ids=["without a record", "with one"],
+)
+def test_run_of_an_earlier_version_resumes(launcher, tmp_path, sample, earlier):
+    write_corpus(tmp_path / "data")
+    shutil.copytree(FILES / sample / "run", tmp_path / "log/run")
+    (edited := tmp_path / "edited.py").write_text((ROOT / "train.py").read_text() + "# an edit\n")
+    options = {"config": FILES / sample / "run/config.toml", "train_py": edited, "code": 0}
+
+    run = run_in(tmp_path / "log", launcher, f"data_dir={tmp_path}/data", "train.n_steps=5", **options)
+    assert "Resumed from" in run.errors[0]
+    assert code_lines(run)[0].partition(CHANGED)[2] == earlier
 
 
 def test_worker_of_join_records_the_commit_at_which_the_command_started(launcher, tmp_path):
