@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Any, NamedTuple
 
+import torch
 from torch import nn
 
 from decent.backend import InFlight
@@ -87,3 +88,11 @@ def record_training(world: World) -> None:
 
 def record_giving_up(world: World, exit_code: int) -> None:
     Attempt.of(world).end(Outcome(Ending.OWN_ERROR, final_exit_code=exit_code))
+
+
+@torch.no_grad()
+def fill_with_placeholders_(model: nn.Module) -> None:
+    """Give a model that is about to be restored the same weights on every machine. Integers are drawn alike on all."""
+    generator = torch.Generator().manual_seed(0)
+    for parameter in model.parameters():
+        parameter.copy_(torch.randint(-128, 128, parameter.shape, generator=generator, dtype=torch.int8) / 4096)
