@@ -56,13 +56,7 @@ def find_version(root: Path) -> Version:
 
 
 def identify_code(world: World) -> Code:
-    """Return the code that rank 0 runs. A collective."""
-    code = world.first(_identify_local_code(world) if world.rank == 0 else None)
-    assert code is not None
-    return code
-
-
-def _identify_local_code(world: World) -> Code:
+    """Return the code that this process runs."""
     # The workers of `decent join` run the sources as they were when that command started.
     noted = Notes.of(world).read(Note.VERSION)
     checkout = Version(*noted) if noted else running_version()
