@@ -10,15 +10,20 @@ from decent.join.quarantine import Quarantine
 BEN = Visitor(machine_id="ben")
 EVENING_S = 276 * 60  # the README's run on two machines
 
-# The seconds of an entry and of a drop at 124M parameters on 20 Mbit/s, from docs/results/pauses.md. It gives a join,
-# and the sum of a drop and a return, which is another join. Sending gossip's model takes 53 s of a join.
-PAUSES_S = {
-    "gossip-with-own-state": (104 - 53, 151 - 104),
-    "gossip-with-the-model": (104, 151 - 104),
-    "streaming": (188, 317 - 188),
-    "streaming-below-five-minutes": (186, 99),  # Half an hour makes up for a cost of at most five minutes.
-}
-at_real_size = pytest.mark.parametrize(("entry_s", "drop_s"), PAUSES_S.values(), ids=PAUSES_S)
+# These seconds at 124M parameters on 20 Mbit/s are from docs/results/pauses.md. An outage is a drop plus another join.
+GOSSIP_JOIN_S = 104
+GOSSIP_TRANSFER_S = 53  # the part of a join that sends the model
+GOSSIP_DROP_S = 151 - GOSSIP_JOIN_S
+STREAMING_JOIN_S = 188
+STREAMING_DROP_S = 317 - STREAMING_JOIN_S
+
+# Each pair has the seconds of an entry and of a drop. Half an hour makes up for a sum of at most five minutes.
+SHORT_PAUSES = [
+    pytest.param(GOSSIP_JOIN_S - GOSSIP_TRANSFER_S, GOSSIP_DROP_S, id="gossip-with-own-state"),
+    pytest.param(GOSSIP_JOIN_S, GOSSIP_DROP_S, id="gossip-with-the-model"),
+    pytest.param(186, 99, id="streaming-below-five-minutes"),  # from a faster run than the stored one
+]
+WAITS_TOO_LONG = pytest.mark.xfail(reason="with these pauses, the friend waits for 8% of the evening", strict=True)
 
 
 @pytest.fixture
@@ -54,14 +59,14 @@ def take_part(quarantine, clock):
     return take_part
 
 
-@at_real_size
+@pytest.mark.parametrize(
+    ("entry_s", "drop_s"),
+    [*SHORT_PAUSES, pytest.param(STREAMING_JOIN_S, STREAMING_DROP_S, id="streaming", marks=WAITS_TOO_LONG)],
+)
 @pytest.mark.parametrize("outage_s", [0, 180, 240, 300])
 def test_friend_who_drops_every_half_hour_is_hardly_kept_waiting(
-    take_part, quarantine, clock, request, entry_s, drop_s, outage_s
+    take_part, quarantine, clock, entry_s, drop_s, outage_s
 ):
-    if (entry_s, drop_s) == PAUSES_S["streaming"]:
-        request.applymarker(pytest.mark.xfail(reason="with these pauses, the friend waits for 8%", strict=True))
-
     waited_s = 0
     while clock.now_s < EVENING_S:
         stay_s = -(clock.now_s + entry_s) % 1800
@@ -74,7 +79,9 @@ def test_friend_who_drops_every_half_hour_is_hardly_kept_waiting(
     assert waited_s <= 0.05 * EVENING_S
 
 
-@at_real_size
+@pytest.mark.parametrize(
+    ("entry_s", "drop_s"), [*SHORT_PAUSES, pytest.param(STREAMING_JOIN_S, STREAMING_DROP_S, id="streaming")]
+)
 @pytest.mark.parametrize("stay_s", [0, 60, 300, 600, 1000, 1400])
 def test_friend_who_keeps_dropping_costs_the_others_at_most_a_fifth(take_part, clock, entry_s, drop_s, stay_s):
     standstill_s = 0
