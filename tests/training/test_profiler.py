@@ -54,6 +54,7 @@ def report_unfinished_work(late_step):
 
     dist.all_reduce = watch(dist.all_reduce)
     dist.all_gather = watch(dist.all_gather)
+    dist.all_to_all_single = watch(dist.all_to_all_single)
     torch.autograd.profiler._disable_profiler = disable_profiler
     StopRequest.agreed = agreed
 
