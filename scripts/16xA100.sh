@@ -65,9 +65,55 @@ run_node() {
     wait_for_exit $!
 }
 
-requeue=no
-trap 'requeue=yes; stop_workers' USR1 # The time limit is near.
-trap stop_workers TERM                # The job is canceled or preempted. SLURM itself requeues a preempted job.
+# Decides whether the job requeues itself. The argument is srun's exit code, or "running" if the workers have not exited.
+# A job cannot loop forever: each requeue needs a new checkpoint or a new preemption.
+should_requeue() {
+    local outcome=$1
+
+    case $(squeue --noheader --jobs="$job" --format=%T,%r) in
+        *,TimeLimit) # The workers may be killed before they have saved. An earlier checkpoint is progress too.
+            [ "$outcome" = 0 ] || [ -e "$DECENT_SAVED_MARKER" ] || return 1
+            return 0
+            ;;
+        RUNNING,*) ;;
+        "") [ "$is_terminated" = no ] || return 1 ;; # SLURM does not answer, so a SIGTERM may mean a cancellation.
+        *) return 1 ;; # The job is canceled, or SLURM requeues it.
+    esac
+
+    # Before version 24.05, a preemption with a grace time only sends SIGTERM to the nodes, and leaves the rest to the job.
+    case $outcome in
+        running) return 1 ;;
+        0) # The workers have saved a new step. If that was the last, the job starts once more, and exits at once.
+            [ "$is_near_limit" = yes ] || [ -e "$sigterm_marker" ]
+            ;;
+        *) # A failure is final, unless a preemption's SIGTERM has reached torchrun, which then fails even after a save.
+            [ -e "$sigterm_marker" ] && [[ $(scontrol show job "$job") == *PreemptTime=[0-9]* ]]
+            ;;
+    esac
+}
+
+# Acts on that decision, at most once: the requeue itself sends this script SIGTERM.
+requeue_if_due() {
+    if should_requeue "$1" && [ "$is_requeued" = no ]; then
+        is_requeued=yes
+        scontrol requeue "$job"
+    fi
+}
+
+# The job id of an array's last task also names the whole array.
+job=$SLURM_JOB_ID
+[ -z "${SLURM_ARRAY_JOB_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
+
+# These files appear on the first node: when SLURM sends the workers SIGTERM, and when they complete a checkpoint.
+sigterm_marker=$(mktemp -u)
+export DECENT_SAVED_MARKER=$sigterm_marker.saved
+trap 'rm -f "$sigterm_marker" "$DECENT_SAVED_MARKER"' EXIT
+
+is_near_limit=no
+is_terminated=no # The job is out of time, canceled or preempted, and SIGKILL follows soon.
+is_requeued=no
+trap 'is_near_limit=yes; stop_workers' USR1
+trap 'is_terminated=yes; stop_workers; requeue_if_due running || is_requeued=no' TERM
 
 cd "$SLURM_SUBMIT_DIR" # SLURM runs a copy of this file from its spool directory.
 hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
@@ -79,7 +125,6 @@ cpus=$((SLURM_CPUS_PER_TASK / gpus))
 export OMP_NUM_THREADS="${OMP_NUM_THREADS:-$((cpus > 0 ? cpus : 1))}"
 export TORCH_ELASTIC_SHUTDOWN_TIMEOUT="${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-300}" # Seconds for the workers to save.
 export NCCL_IB_TIMEOUT="${NCCL_IB_TIMEOUT:-23}" # InfiniBand then retries for 4 minutes in an outage, instead of 30 s.
-sigterm_marker=$(mktemp -u) # This file appears on the first node when SLURM sends the workers SIGTERM.
 
 # The torchrun of a PyTorch module would start the module's Python, which lacks the packages of a venv on top of it. So
 # the workers get the venv's Python if its torch is the one that this torchrun belongs to.
@@ -98,19 +143,8 @@ srun --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per
     "$sigterm_marker" "$torchrun" --nnodes="$SLURM_JOB_NUM_NODES" --nproc_per_node="$gpus" \
     --rdzv_id="$SLURM_JOB_ID" --rdzv_backend=static --rdzv_endpoint="${hosts%%$'\n'*}:$port" \
     train.py "$@" &
-wait_for_exit $! # If srun has failed, the script exits here with its code.
 
-# Before version 24.05, SLURM signals only the workers when it preempts a job with a grace time, so the job must requeue
-# itself. This cannot loop forever: workers that exit with 0 have saved at least one new step, or have finished the run.
-# In the latter case the job starts once more, and exits at once.
-if [ "$requeue" = yes ] || [ -e "$sigterm_marker" ]; then
-    rm -f "$sigterm_marker"
-
-    # The job id of an array's last task also names the whole array.
-    job=$SLURM_JOB_ID
-    [ -z "${SLURM_ARRAY_JOB_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
-
-    case $(squeue --noheader --jobs="$job" --format=%T,%r) in
-        RUNNING* | *TimeLimit | "") scontrol requeue "$job" ;; # Otherwise it is canceled, or SLURM requeues it.
-    esac
-fi
+exit_code=0
+wait_for_exit $! || exit_code=$?
+requeue_if_due "$exit_code"
+exit "$exit_code"

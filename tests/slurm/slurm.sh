@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Run by cluster.py inside a lab: configures SLURM for N nodes, and starts munged, which its daemons need.
-#   slurm.sh N
+#   slurm.sh N PROCESS_TRACKING
 # All files go to SLURM's default directory, on a tmpfs that only the lab sees.
 set -e
 mkdir -p /etc/slurm
@@ -14,7 +14,7 @@ cat >gres.conf <<EOF
 AutoDetect=off
 Name=gpu Type=A100 File=/etc/slurm/nvidia[0-3] Flags=nvidia_gpu_env
 EOF
-# Clusters track processes by cgroups. Then a signal to a job step reaches SLURM's own child on each node, but not the
+# Most clusters track processes by cgroups. Then a signal to a job step reaches SLURM's own child on each node, but not the
 # children of that one, as linuxproc would have it.
 mkdir -p cgroup/freezer
 mount -t cgroup -o freezer slurm cgroup/freezer
@@ -22,8 +22,10 @@ printf "CgroupPlugin=cgroup/v1\nCgroupMountpoint=$PWD/cgroup\n" >cgroup.conf
 
 # JobRequeue=0: only the job's own script requeues it. ReturnToService=2: a crashed node is used again once it is back.
 # All timeouts have their defaults, so a node counts as down after 300 s.
+# FirstJobId: cgroups are named after jobs, and two clusters on one machine must not share any.
 cat >slurm.conf <<EOF
 ClusterName=lab
+FirstJobId=$((RANDOM * 1000 + 1))
 SlurmctldHost=node0
 NodeName=node[1-$1] CPUs=128 RealMemory=256000 Gres=gpu:A100:4 State=UNKNOWN
 SlurmUser=root
@@ -34,7 +36,7 @@ SlurmctldPidFile=/etc/slurm/slurmctld.pid
 SlurmdPidFile=/etc/slurm/slurmd.%n.pid
 SlurmctldLogFile=/etc/slurm/log/slurmctld
 SlurmdLogFile=/etc/slurm/log/%n
-ProctrackType=proctrack/cgroup
+ProctrackType=proctrack/$2
 TaskPlugin=task/none
 SelectType=select/cons_tres
 SelectTypeParameters=CR_Core
