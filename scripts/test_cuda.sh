@@ -6,22 +6,6 @@
 #   bash scripts/test_cuda.sh -k "waits or kernels"     # only small models
 set -euo pipefail
 cd "$(dirname "$0")/.."
-if [ "$(uname)" != Linux ] || ! command -v g++ >/dev/null; then
-    echo "test_cuda.sh: the stand-in for the driver needs Linux and g++" >&2
-    exit 2
-fi
-
-. scripts/environment.sh
-has_active_environment || [ ! -d .venv ] || activate .venv
-print_version='import torch; assert torch.version.cuda.startswith("13."); print(torch.__version__.partition("+")[0])'
-
-if wanted_torch=$(python -c "$print_version" 2>/dev/null); then
-    use_environment tests/requirements.txt
-else
-    wanted_torch=2.14.1
-    activate .venv-cuda
-    add_packages tests/requirements.txt
-fi
-
+. scripts/cuda_environment.sh
 export OMP_NUM_THREADS=1 # Several workers share the cores.
 exec python -m pytest -m null_gpu --tb=short tests/null_gpu "$@"

@@ -1,0 +1,18 @@
+# The tests on the null GPU source this file. It activates an environment with torch's build for CUDA 13: the active one
+# if it has that, or else .venv-cuda.
+if [ "$(uname)" != Linux ] || ! command -v g++ >/dev/null; then
+    echo "${0##*/}: the stand-in for the driver needs Linux and g++" >&2
+    exit 2
+fi
+
+. scripts/environment.sh
+has_active_environment || [ ! -d .venv ] || activate .venv
+print_version='import torch; assert torch.version.cuda.startswith("13."); print(torch.__version__.partition("+")[0])'
+
+if wanted_torch=$(python -c "$print_version" 2>/dev/null); then
+    use_environment tests/requirements.txt
+else
+    wanted_torch=2.14.1
+    activate .venv-cuda
+    add_packages tests/requirements.txt
+fi
