@@ -5,7 +5,8 @@ def local_batch_size(global_batch_size: int, world_size: int) -> int:
     """Return the batch size of each worker when the global batch is split equally."""
     size, remainder = divmod(global_batch_size, world_size)
     if remainder:
-        suggestion = max(size, 1) * world_size
+        nearest_size = size + 1 if 2 * remainder >= world_size else size
+        suggestion = max(nearest_size, 1) * world_size
         raise ValueError(
             f"train.global_batch_size = {global_batch_size} is not divisible by {world_size} workers: "
             f"use a multiple of {world_size}, such as {suggestion}"

@@ -18,6 +18,7 @@ LLAMA = "model.architecture=llama model.n_kv_heads=1 train.optim.name=muon"
     ("card", "keys"),
     [
         (A100, ""),
+        (A100, "train.amp=float16"),
         (T4, ""),
         (T4, "train.optim.name=muon"),
         (A100, LLAMA),
