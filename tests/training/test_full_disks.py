@@ -5,7 +5,9 @@ import shutil
 
 import pytest
 
-from tests.support.checkpoints import run_on_disks, steps_saved
+from decent.run.weights.best_model import read_score
+from tests.support.checkpoints import SAVING, run_in, run_on_disks, steps_saved
+from tests.support.faults import as_source
 
 pytestmark = [pytest.mark.extended, pytest.mark.fault]
 
@@ -87,3 +89,66 @@ def test_warning_before_training_knows_the_size_of_a_checkpoint(launcher, method
     estimate_mb = float(re.findall(r"of about ([\d.]+) MB", warning)[0])
     written_mb = sum(path.stat().st_size for path in run.dir.glob("checkpoint/*/*")) / 1e6
     assert estimate_mb == pytest.approx(written_mb, rel=0.1)
+
+
+# --- A checkpoint and the best model at the same time ---
+
+
+def hold_checkpoints_until_model_of(step):
+    import threading
+
+    import torch
+
+    is_released = threading.Event()
+
+    def save(content, file, original=torch.save):
+        if "val_loss" not in content:
+            assert is_released.wait(10), "the best model is queued behind the checkpoint"
+        elif content["step"] == step:
+            is_released.set()
+        original(content, file)
+
+    torch.save = save
+
+
+def test_best_models_overtake_a_slow_checkpoint(launcher):
+    first = as_source(hold_checkpoints_until_model_of, 10)
+    run = launcher.run("log.eval_interval=2", "log.checkpoint_interval=6", first=first, code=0)
+    assert steps_saved(run.log_dir) == [6, 12]
+    assert sum("Saved model" in line for line in run.log) == 6
+
+
+def room_for_one_write(winner):
+    """Make a checkpoint and a best model collide on a disk that has room for only one unfinished file."""
+    import errno
+    import threading
+    import time
+
+    import torch
+
+    is_writing = threading.Event()
+    has_room = threading.Event()
+    has_collided = threading.Event()
+
+    def save(content, file, original=torch.save):
+        kind = "model" if "val_loss" in content else "checkpoint"
+        if kind == winner:
+            is_writing.set()
+            assert has_collided.wait(10), "the writes do not overlap"
+            time.sleep(0.3)
+            has_room.set()
+        elif not has_room.is_set():
+            is_writing.wait(10)
+            has_collided.set()
+            raise OSError(errno.ENOSPC, "No space left on device")
+        original(content, file)
+
+    torch.save = save
+
+
+@pytest.mark.parametrize("winner", ["model", "checkpoint"])
+def test_both_files_are_saved_on_a_disk_with_room_for_one_write_at_a_time(launcher, tmp_path, winner):
+    run_in(tmp_path, launcher, *SAVING, "train.n_steps=10", code=0)
+    run = run_in(tmp_path, launcher, *SAVING, first=as_source(room_for_one_write, winner), code=0)
+    assert steps_saved(tmp_path) == [5, 10, 12]
+    assert read_score(run.dir).step == 12

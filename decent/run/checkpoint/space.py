@@ -1,6 +1,5 @@
 """The disk space that a run's checkpoints and best model will take, and the warning if there is too little."""
 
-import errno
 import shutil
 from collections.abc import Iterable
 from contextlib import suppress
@@ -12,10 +11,6 @@ from decent.run import Config
 from decent.run.checkpoint import retention
 from decent.run.checkpoint.storage import list_tensors
 from decent.run.weights import best_model
-
-
-def is_disk_full(error: BaseException) -> bool:
-    return isinstance(error, OSError) and error.errno in (errno.ENOSPC, errno.EDQUOT)
 
 
 def tensor_bytes(tree: object) -> int:

@@ -4,6 +4,7 @@ import filecmp
 import math
 import os
 import shutil
+import threading
 from collections.abc import Mapping
 from concurrent import futures
 from contextlib import suppress
@@ -16,7 +17,7 @@ from torch import Tensor
 
 from decent.backend import Scored
 from decent.errors import first_line
-from decent.files.atomic import WRITER, log_write_errors, new_file
+from decent.files.atomic import MODELS, WRITER, flush, is_disk_full, log_write_errors, new_file
 from decent.files.free_path import find_free_path
 from decent.ranks.world import World
 from decent.run import Config
@@ -26,6 +27,9 @@ from decent.run.evaluation_setup import Setup, list_changes
 from decent.run.interfaces import LanguageModel
 
 FILE_NAME = "best_model.pth"
+
+# Held while a new file takes room beside the old one. A checkpoint that finds the disk full holds it to write alone.
+WRITE_LOCK = threading.Lock()
 
 
 class BestModelFile(TypedDict):
@@ -168,7 +172,7 @@ class BestModel:
             best["data_position"] = position
         if scored:
             best["scored"] = scored
-        self._pending_write = WRITER.submit(self._write_file, copy_for_writer(best, self._world))
+        self._pending_write = MODELS.submit(self._write_file, copy_for_writer(best, self._world))
 
     def wait(self) -> None:
         """Wait until the file is written."""
@@ -178,12 +182,22 @@ class BestModel:
     def _write_file(self, best: BestModelFile) -> None:
         """Write the file, in the background thread. Its loss counts as the best only once that has succeeded."""
         with log_write_errors(FILE_NAME):
-            with new_file(self.path) as file:
-                torch.save(best, file)
+            try:
+                _save(best, self.path)
+            except OSError as error:
+                if not is_disk_full(error):
+                    raise
+                flush(WRITER)  # A checkpoint that is being written makes room once it is complete.
+                _save(best, self.path)
             self.score = Score(best["step"], best["val_loss"])
 
             # Users parse this line. Unlike Path, os.path.join keeps the "./" of log_dir.
             logger.info(f"Saved model to {os.path.join(self._cfg.log_dir, self.path.parent.name, FILE_NAME)}")
+
+
+def _save(best: BestModelFile, path: Path) -> None:
+    with WRITE_LOCK, new_file(path) as file:
+        torch.save(best, file)
 
 
 def _stem_of_copy(step: int) -> str:
