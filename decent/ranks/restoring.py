@@ -8,14 +8,37 @@ another CPU or build of torch, so every restart would send a whole model, only f
     a backend         broadcasts only select_unrestored(module)
     Run.resume        loads the module's state dict, then stop_expecting_weights()
 
+Ranks that have drawn different weights, as with a seed per rank, keep the broadcast: the user's code may rely on it.
+
 The note is kept here, and is no argument, so that it reaches a backend through any code that creates one.
 """
 
+from collections.abc import Iterable, Sequence
 from weakref import WeakSet
 
+import torch
 from torch import Tensor, nn
 
+from decent.ranks.collectives import plain_tensors
+
+_SKETCH_SIZE = 4
+_SKETCH_TOLERANCE = 1e-4  # far above the last bits of initial weights, and far below their size
+
 _expecting: WeakSet[nn.Module] = WeakSet()
+
+
+def sketch_weights(parameters: Iterable[Tensor]) -> list[float]:
+    """Return a few sums of weights. Unlike a checksum, they barely depend on the last bits."""
+    sketch = torch.zeros(_SKETCH_SIZE, dtype=torch.float64, device="cpu")
+    for tensor in plain_tensors(parameters):
+        last_values = tensor.detach().flatten()[-_SKETCH_SIZE:].cpu()
+        sketch[: len(last_values)] += last_values.double()
+    return sketch.tolist()
+
+
+def are_drawn_alike(sketches: Sequence[list[float]]) -> bool:
+    """Return whether the ranks' weights are equal but for rounding."""
+    return all(max(by_rank) - min(by_rank) < _SKETCH_TOLERANCE for by_rank in zip(*sketches, strict=True))
 
 
 def expect_weights(model: nn.Module) -> None:

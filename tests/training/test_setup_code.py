@@ -8,6 +8,7 @@ import torch
 from tests.support import setup_code
 from tests.support.ailments import on_ranks
 from tests.support.checkpoints import assert_equal
+from tests.support.faults import as_source
 from tests.support.friends import Friends
 from tests.support.launcher import TRAIN_PY
 from tests.support.samples import FILES
@@ -107,3 +108,39 @@ loop.Checkpoints = lambda folder, *args, original=loop.Checkpoints: original(fol
     for name in "ab":
         [path] = (tmp_path / name).glob("ours/mine/step-*4/worker-*.pt")
         assert_equal(dict(torch.load(path)["model"]), machines.saved_model("a", 4))
+
+
+def seed_per_rank_and_record_wrapped_weights():
+    import os
+
+    import torch
+
+    from decent.run.job import Run
+
+    rank = int(os.environ["RANK"])
+
+    def build_model(run, make_model, original=Run.build_model):
+        with torch.random.fork_rng():
+            torch.manual_seed(rank)
+            return original(run, make_model)
+
+    def resume(run, checkpoints, original=Run.resume):
+        torch.save(dict(checkpoints.model.module.state_dict()), f"seen{rank}")
+        return original(run, checkpoints)
+
+    Run.build_model = build_model
+    Run.resume = resume
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("method", "joined"),
+    [("ddp", False), extended("gossip", False), extended("streaming", False), extended("gossip", True)],
+)
+def test_backend_broadcasts_at_every_start_if_the_ranks_have_their_own_seeds(launcher, tmp_path, method, joined):
+    machines = Machines(launcher, tmp_path, "model.n_embd=16", *METHODS[method].split(), joined=joined)
+    first = as_source(seed_per_rank_and_record_wrapped_weights)
+    places = [machines.train("ab", until=until, first=first) for until in (3, 4)]
+
+    seen = [torch.load(place / f"seen{rank}") for place in places for rank in (0, 1)]
+    assert_equal(seen, [seen[0]] * 4)
