@@ -1,6 +1,6 @@
 """The table of `plot`: each run's results, their mean over seeds, and whether the runs can be compared."""
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from math import isfinite, nan
 from statistics import fmean, stdev
 from typing import NamedTuple
@@ -41,7 +41,7 @@ def make_table(runs: list[RunFiles]) -> list[Row]:
     time_column = _HOURS if max(times_s, default=0) >= _HOURS.unit_s else _MINUTES
 
     rows = [_make_row(name_directory(run), [run], time_column) for run in runs]
-    for group in _group_repetitions(runs):
+    for group in _group_repetitions(runs, _is_same_experiment):
         names = ", ".join(run.directory.resolve().name for run in group)
         rows.append(_make_row(f"mean (sd) of {names}", group, time_column))
     return rows
@@ -94,14 +94,14 @@ def _format_mean(values: Sequence[float], format_spec: str) -> str:
     return mean if len(values) == 1 else f"{mean} ({stdev(values):{format_spec}})"
 
 
-def _group_repetitions(runs: list[RunFiles]) -> list[list[RunFiles]]:
+def _group_repetitions(runs: list[RunFiles], are_alike: Callable[[RunFiles, RunFiles], bool]) -> list[list[RunFiles]]:
     """Return the groups of runs that repeat one experiment with at least two seeds."""
     runs_by_directory = {run.directory.resolve(): run for run in runs}  # A run that is named twice counts once.
 
     groups: list[list[RunFiles]] = []
     for run in runs_by_directory.values():
         for group in groups:
-            if all(_is_same_experiment(run, member) for member in group):
+            if all(are_alike(run, member) for member in group):
                 group.append(run)
                 break
         else:
@@ -112,6 +112,11 @@ def _group_repetitions(runs: list[RunFiles]) -> list[list[RunFiles]]:
 
 def _is_same_experiment(a: RunFiles, b: RunFiles) -> bool:
     """Return whether two runs differ in nothing but their seeds, their names and their paths."""
+    return _has_same_setup(a, b) and len(_name_runs_by_code([a, b])) <= 1
+
+
+def _has_same_setup(a: RunFiles, b: RunFiles) -> bool:
+    """Return whether two runs would be one experiment if their code were the same."""
     keys = (a.config.keys() | b.config.keys()) - set(_SEED_AND_PATHS)
     if any(a.config.get(key) != b.config.get(key) for key in keys):
         return False
@@ -121,8 +126,28 @@ def _is_same_experiment(a: RunFiles, b: RunFiles) -> bool:
     facts_a = read_recorded_facts(a.directory)
     facts_b = read_recorded_facts(b.directory)
     if facts_a and facts_b:
-        return facts_a == facts_b
+        return facts_a._replace(source_hash=None) == facts_b._replace(source_hash=None)
     return a.config["data_dir"] == b.config["data_dir"]
+
+
+def _name_runs_by_code(runs: list[RunFiles]) -> dict[str, list[str]]:
+    """Return the runs' names by their source hash, without the runs that have recorded none."""
+    names: dict[str, list[str]] = {}
+    for run in runs:
+        facts = read_recorded_facts(run.directory)
+        if facts and facts.source_hash:
+            names.setdefault(facts.source_hash, []).append(shorten_name(name_directory(run)))
+    return names
+
+
+def explain_missing_means(runs: list[RunFiles]) -> list[str]:
+    """Return a line for each group of runs that only their code keeps from being averaged."""
+    lines = []
+    for group in _group_repetitions(runs, _has_same_setup):
+        variants = [f"source hash {code} in {', '.join(names)}" for code, names in _name_runs_by_code(group).items()]
+        if len(variants) > 1:
+            lines.append(f"these runs are not averaged as seeds, because their code differs: {'; '.join(variants)}")
+    return lines
 
 
 def find_caveat(runs: list[RunFiles]) -> str | None:

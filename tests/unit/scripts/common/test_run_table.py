@@ -5,12 +5,13 @@ from math import nan
 
 import pytest
 
+from scripts import plot
 from scripts.common.run_files import read_run
 from scripts.common.run_table import find_caveat, make_table
 from tests.support.run_dirs import write_run
 
 
-def make_run(directory, *overrides, recorded=None, **options):
+def make_run(directory, *overrides, recorded=None, source_hash=None, **options):
     """Return a run. `recorded` has the workers and the identities of both splits for a checkpoint, as in "4 a b"."""
     write_run(directory, *overrides, **options)
     if recorded:
@@ -19,6 +20,8 @@ def make_run(directory, *overrides, recorded=None, **options):
         checkpoint = directory / "checkpoint/step-000000010"
         checkpoint.mkdir(parents=True)
         index = {"about": {"data_position": position}, "workers": [{}] * int(n_workers)}
+        if source_hash:
+            index["about"]["code"] = {"source_hash": source_hash}
         (checkpoint / "index.json").write_text(json.dumps(index))
     return read_run(directory)
 
@@ -98,3 +101,23 @@ def test_real_runs_on_copies_of_a_dataset_are_repetitions(launcher, tmp_path):
 
     assert len(means(runs)) == 1
     assert find_caveat(runs) is None
+
+
+@pytest.mark.parametrize(
+    ("hashes", "groups", "is_reported"),
+    [
+        (["a", "b", "a", "b"], ["0, 2", "1, 3"], True),
+        (["a", "b"], [], True),
+        (["a", None, "a"], ["0, 1, 2"], False),
+        ([None, "a", "b"], ["0, 1"], True),
+    ],
+)
+def test_runs_with_different_code_are_not_averaged(tmp_path, capsys, hashes, groups, is_reported):
+    runs = [
+        make_run(tmp_path / str(seed), f"train.seed={seed}", recorded="4 a b", source_hash=source_hash)
+        for seed, source_hash in enumerate(hashes)
+    ]
+    assert [row["run"] for row in means(runs)] == [f"mean (sd) of {group}" for group in groups]
+
+    assert plot.main([str(run.directory) for run in runs]) == 0
+    assert ("their code differs" in capsys.readouterr().err) == is_reported
