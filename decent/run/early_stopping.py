@@ -5,11 +5,11 @@ Early stopping needs nothing in a checkpoint: best_model.pth has the best score,
 
 import math
 from dataclasses import dataclass, field
-from pathlib import Path
 
 from decent.errors import NonFiniteLoss
-from decent.run import Config
+from decent.files.atomic import WRITER, flush
 from decent.run.reporting import advice
+from decent.run.reporting.run_log import RunLog
 from decent.run.weights.best_model import Score
 
 
@@ -35,16 +35,28 @@ class EarlyStopping:
         return n_later >= self.patience
 
 
-def require_finite(cfg: Config, run_dir: Path, loss: float, step: int) -> None:
+def require_finite(log: RunLog, loss: float, step: int) -> None:
     """Raise NonFiniteLoss if the loss is NaN or infinite, unless train.stop_on_nan is false."""
-    if cfg.train.stop_on_nan and not math.isfinite(loss):
-        raise NonFiniteLoss(f"the loss is {loss} at step {step}, {explain_divergence(cfg, run_dir)}")
+    if log.cfg.train.stop_on_nan and not math.isfinite(loss):
+        raise NonFiniteLoss(f"the loss is {loss} at step {step}, {explain_divergence(log, last_step=step - 1)}")
 
 
-def explain_divergence(cfg: Config, run_dir: Path) -> str:
-    """Return the end of the message with which a diverged run fails."""
-    command = advice.new_run(run_dir, *advice.with_lower_rate(cfg), suffix="-lower-lr")
+def explain_divergence(log: RunLog, *, last_step: int) -> str:
+    """Return the end of the message with which a diverged run fails. No checkpoint after last_step is sound."""
+    cfg = log.cfg
+
+    # The newest checkpoint may be unfinished. Give up well before the other ranks would take this one for hanging.
+    flush(WRITER, timeout_s=cfg.train.timeout_s / 4)
+    checkpoint = log.alarm.find_way_back(last_step)
+
+    overrides = [*advice.from_checkpoint(cfg, checkpoint), *advice.with_lower_rate(cfg)]
+    command = advice.new_run(log.run_dir, *overrides, suffix="-lower-lr")
+    if checkpoint:
+        return (
+            "so training stops. Another train.amp may help (docs/runs.md#loss-spikes). "
+            f"To continue from the newest sound checkpoint with a lower learning rate, {command}"
+        )
     return (
-        f"so training stops; the checkpoints in {run_dir} are from earlier steps. A longer warmup or train.amp=false "
-        f"may help. To try a lower learning rate in a new run, {command}"
+        "so training stops, and it has no sound checkpoint. A longer warmup or train.amp=false may help. "
+        f"To try a lower learning rate in a new run, {command}"
     )

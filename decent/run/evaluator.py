@@ -15,6 +15,7 @@ from decent.run.early_stopping import EarlyStopping, require_finite
 from decent.run.evaluation_setup import has_other_data, list_changes
 from decent.run.reporting import ending
 from decent.run.reporting.run_log import RunLog
+from decent.run.reporting.slow_rise import CLEAR_RISE
 from decent.run.weights.best_model import BestModel, Score
 
 
@@ -63,6 +64,7 @@ class Evaluator:
             unsaved=self._find_unsaved(),
             last_val_loss=log.last.get("val_loss"),
             gives_advice=self._world.rank == 0,
+            divergence=self._find_divergence(),
         )
 
     def find_best_model(self, recorded_step: int | None) -> None:
@@ -108,7 +110,7 @@ class Evaluator:
 
     def record(self, step: int, val_loss: float) -> None:
         """Count an evaluation, and save its model if that is the best. Call it while the model is scored."""
-        require_finite(self._cfg, self._log.run_dir, val_loss, step)
+        require_finite(self._log, val_loss, step)
         self._last_step = step
         self._early_stopping.record(step, val_loss)
         if self._world.is_writer:
@@ -134,6 +136,21 @@ class Evaluator:
         for step, val_loss in self._world.all_gather(val_losses)[0]:
             if best.step < step <= self._first_step:
                 self._early_stopping.record(step, math.nan if val_loss is None else val_loss)
+
+    def _find_divergence(self) -> ending.Divergence | None:
+        """Return where to go back to if the training loss has risen along with the validation loss, or else None."""
+        log = self._log
+        if log.alarm.rise.is_elevated or log.alarm.watch.has_exploded:
+            return ending.Divergence(log.alarm.find_way_back())
+
+        # The alarm ignores a rise that follows a higher learning rate, but that is no overfitting either.
+        best = self._early_stopping.best
+        if best is None or (log.last.get("val_loss") or 0.0) <= best.val_loss + CLEAR_RISE:
+            return None
+
+        at_best = read_evaluations(log.run_dir).get(best.step, {})
+        has_risen = (log.last.get("train_loss") or 0.0) > (at_best.get("train_loss") or math.inf)
+        return ending.Divergence(log.alarm.find_way_back(best.step)) if has_risen else None
 
     def _find_unsaved(self) -> Score | None:
         """Return the best score if writing its model has failed. A disk that has only missed it does not count."""

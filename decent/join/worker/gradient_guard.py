@@ -26,6 +26,7 @@ from decent.join.worker.members import Members
 from decent.ranks.gathering import Gathering
 from decent.run.early_stopping import explain_divergence
 from decent.run.job import Run
+from decent.run.reporting.run_log import RunLog
 
 WINDOW_STEPS = 100
 MAX_SKIPS = 10  # A machine that has skipped this many updates within the window is unwell.
@@ -77,8 +78,9 @@ def skip_if_not_finite_(optimizer: Optimizer, scaler: GradScaler) -> Tensor:
 class GradientGuard:
     """Counts this rank's skipped updates, and compares them with those of the other ranks."""
 
-    def __init__(self, run: Run, members: Members, first_step: int) -> None:
+    def __init__(self, run: Run, log: RunLog, members: Members, *, first_step: int) -> None:
         self._run = run
+        self._log = log
         self._members = members
 
         self._unread: list[Tensor] = []  # for each step since the last comparison, whether it was skipped
@@ -134,9 +136,11 @@ class GradientGuard:
         run = self._run
         is_model_at_fault = has_diverged(list(by_first_rank.values()))
         if is_model_at_fault and run.cfg.train.stop_on_nan:
+            step = steps.stop - 1
+            last_update = step - max(skips.n_in_a_row for skips in by_rank)  # It may have been the fatal one.
             raise NonFiniteLoss(
-                f"the loss or its gradient is NaN or infinite on all machines at step {steps.stop - 1}, "
-                f"{explain_divergence(run.cfg, run.directory)}"
+                f"the loss or its gradient is NaN or infinite on all machines at step {step}, "
+                f"{explain_divergence(self._log, last_step=last_update - 1)}"
             )
         if run.world.rank in by_first_rank and not is_model_at_fault:
             self._report_health(by_first_rank[run.world.rank])

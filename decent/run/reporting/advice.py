@@ -42,6 +42,13 @@ def with_lower_rate(cfg: Config) -> list[str]:
     return with_rate(cfg, cfg.train.lr_schedule.lr / _LR_DIVISOR)
 
 
+def from_checkpoint(cfg: Config, checkpoint: Path | None) -> list[str]:
+    """Return the overrides with which a new run continues from a checkpoint. Without one, it starts as this one did."""
+    if checkpoint is None:
+        return []
+    return [f"checkpoint={checkpoint}", "init_from=None"] if cfg.init_from else [f"checkpoint={checkpoint}"]
+
+
 def from_original_model(cfg: Config, history: DataHistory) -> list[str]:
     """Return the overrides with which a new run starts from the last model that had seen no version of the dataset."""
     first = history.first_version

@@ -1,0 +1,158 @@
+"""Runs that diverge: which checkpoints stay, what the log says, and that its advice keeps the work."""
+
+import re
+import shlex
+
+import pytest
+
+from tests.support.ailments import on_ranks, spoil_gradients
+from tests.support.checkpoints import assert_equal, rewind, run_in, saved_states, steps_saved
+from tests.support.faults import as_source
+from tests.support.friends import Friends
+
+pytestmark = pytest.mark.extended
+
+RISE = "losses have both risen"
+
+
+def advised_overrides(screen):
+    """Return the overrides of each command that a screen advises."""
+    return [shlex.split(overrides) for overrides in re.findall(r"run the same command with (.*)", screen)]
+
+
+def resumed_step(screen):
+    [step] = re.findall(r"Resumed from .*: step (\d+)", screen)
+    return int(step)
+
+
+# --- NaN ---
+
+
+def scale_weights(factors):
+    """Multiply the weights by a factor after some steps, which this process counts."""
+    import itertools
+
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    steps = itertools.count(1)
+
+    def after_step(optimizer, *_):
+        factor = float(factors.get(next(steps), 1))
+        for group in optimizer.param_groups:
+            for p in group["params"]:
+                p.data.mul_(factor)
+
+    register_optimizer_step_post_hook(after_step)
+
+
+@pytest.mark.parametrize("is_fine_tuning", [False, True])
+@pytest.mark.parametrize(
+    ("factors", "sound_step"),
+    [({27: "nan"}, 25), ({17: 9, 37: "nan"}, 15), ({15: 9, 37: "nan"}, 10)],
+    ids=["sudden", "after an explosion", "with the fatal update in a checkpoint"],
+)
+def test_advice_after_a_nan_continues_from_the_newest_sound_checkpoint(
+    launcher, tmp_path, factors, sound_step, is_fine_tuning
+):
+    keys = ["train.n_steps=40"]
+    if is_fine_tuning:
+        keys.append(f"init_from={launcher.compare_with().dir}")
+    place = tmp_path / "my logs"
+    failed = run_in(place, launcher, *keys, first=as_source(scale_weights, factors), code=1)
+
+    [overrides] = advised_overrides(failed.errors[0])
+    assert resumed_step(run_in(place, launcher, *keys, *overrides, code=0).errors[0]) == sound_step
+
+
+def test_advice_waits_for_a_checkpoint_that_is_being_written(launcher):
+    slow_disk = "import os, time; os.fsync = lambda fd: time.sleep(0.2)\n"
+    failed = launcher.run(first=slow_disk + as_source(scale_weights, {7: "nan"}), n=2, code=1)
+    assert "checkpoint/step-000000005 " in failed.errors[0].splitlines()[-1]
+
+
+def test_branch_that_fails_before_its_first_checkpoint_goes_back_to_its_source(launcher):
+    source = launcher.compare_with().dir
+    failed = launcher.run(f"checkpoint={source}", "train.n_steps=20", first=as_source(scale_weights, {1: "nan"}))
+    [overrides] = advised_overrides(failed.errors[0])
+    assert f"checkpoint={source}/checkpoint/step-000000012" in overrides
+
+
+@pytest.mark.linux
+def test_advice_under_join_goes_back_before_the_first_skipped_update(launcher, tmp_path):
+    friends = Friends(launcher, tmp_path, "model.n_embd=16", "log.checkpoint_interval=4")
+    friends.train("ab", until=20, first=on_ranks([0, 1], spoil_gradients, steps=range(11, 99)), code=1)
+
+    [overrides] = advised_overrides(friends.run.errors[0])
+    started = friends.train("ab", *overrides, until=20, last_rank=("checkpoint=None",))
+    assert [rank.step for rank in started] == [8, 8]
+
+
+# --- A slow rise ---
+
+PLATEAU = ("train.n_steps=160", "log.checkpoint_interval=10", "train.global_batch_size=32")
+
+
+def drift(per_step):
+    """Add a growing offset to all losses after step 100."""
+    import model
+    from decent.run.loop import Loop
+
+    loops = []
+
+    def remember(loop, *args, original=Loop.__init__):
+        original(loop, *args)
+        loops.append(loop)
+
+    def forward(self, *args, original=model.GPT.forward, **options):
+        logits, loss = original(self, *args, **options)
+        step = loops[0].step if loops else 0
+        return logits, loss + per_step * max(0, step - 100)
+
+    Loop.__init__ = remember
+    model.GPT.forward = forward
+
+
+DRIFT = as_source(drift, 0.004)
+
+
+@pytest.mark.parametrize("keys", [(), ("train.patience=18", "train.lr_schedule.name=wsd", "train.n_steps=999")])
+def test_slow_rise_is_reported_once_and_all_advice_leads_back(launcher, tmp_path, keys):
+    screen = run_in(tmp_path, launcher, *PLATEAU, *keys, first=DRIFT, code=0).errors[0]
+    assert screen.count(RISE) == 1
+    assert "overfit" not in screen
+    assert 100 <= steps_saved(tmp_path)[0] <= 110
+
+    idle = run_in(tmp_path, launcher, *PLATEAU, *keys, code=0).errors[0]
+    commands = advised_overrides(screen + idle)
+    assert len(commands) == 2
+    for overrides in commands:
+        branch = run_in(tmp_path, launcher, *PLATEAU, *keys, *overrides, "train.n_steps=130", code=0).errors[0]
+        assert 100 <= resumed_step(branch) <= 120
+        assert RISE not in branch
+
+
+def test_resume_neither_forgets_nor_repeats_a_slow_rise(launcher, tmp_path):
+    keys = (*PLATEAU, "log.keep_checkpoints=99")
+    whole = launcher.run(*keys, "log.run_name=run", first=DRIFT, code=0)
+
+    for step, n_warnings in ((120, 1), (150, 0)):
+        resumed = run_in(rewind(whole, tmp_path / str(step), to_step=step), launcher, *keys, first=DRIFT, code=0)
+        assert resumed.errors[0].count(RISE) == n_warnings
+        assert_equal(saved_states(resumed), saved_states(whole))
+
+
+@pytest.mark.parametrize("change", ["log.eval_steps=1", "data_dir={other}", "train.lr_schedule.lr=0.02"])
+def test_higher_losses_after_a_change_raise_no_alarm(launcher, tmp_path, change):
+    (other := tmp_path / "other").mkdir()
+    for name in ("train.bin", "val.bin"):
+        (other / name).write_bytes((launcher.corpus / name).read_bytes()[20:])
+    jump = DRIFT.replace("per_step * max(0, step - 100)", "0.3")
+
+    keys = (*PLATEAU, "train.lr_schedule.name=constant")
+    run_in(tmp_path / "log", launcher, *keys, "train.n_steps=100", code=0)
+    run = run_in(tmp_path / "log", launcher, *keys, change.format(other=other), first=jump, code=0)
+
+    assert run.metrics[-1]["val_loss"] > min(metrics["val_loss"] for metrics in run.metrics) + 0.1
+    assert RISE not in run.errors[0]
+    assert "overfit" not in run.errors[0]
+    assert steps_saved(tmp_path / "log") == [150, 160]
