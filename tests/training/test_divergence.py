@@ -2,6 +2,7 @@
 
 import re
 import shlex
+import shutil
 
 import pytest
 
@@ -9,6 +10,9 @@ from tests.support.ailments import on_ranks, spoil_gradients
 from tests.support.checkpoints import assert_equal, rewind, run_in, saved_states, steps_saved
 from tests.support.faults import as_source
 from tests.support.friends import Friends
+from tests.support.launcher import STILL
+from tests.support.machines import Commands, Machine, stopping
+from tests.support.samples import FILES, write_corpus
 
 pytestmark = pytest.mark.extended
 
@@ -87,13 +91,43 @@ def test_advice_under_join_goes_back_before_the_first_skipped_update(launcher, t
     assert [rank.step for rank in started] == [8, 8]
 
 
+NAN_FROM_STEP_13 = """
+def after_step(optimizer, *_, original=after_step):
+    original()
+    p = optimizer.param_groups[0]["params"][0]
+    if optimizer.state[p]["step"] >= 13 and not os.path.exists("cured"):
+        p.data.fill_(float("nan"))
+"""
+
+
+@pytest.mark.slow
+def test_command_join_follows_its_advice_after_a_nan(launcher, tmp_path):
+    commands = Commands(launcher)
+    lead = f"{commands.lead} log.checkpoint_interval=5"
+
+    with stopping(Machine(launcher, tmp_path / "first"), Machine(launcher, tmp_path / "friend")) as (first, friend):
+        with open(first.directory / "sitecustomize.py", "a") as file:
+            file.write(NAN_FROM_STEP_13)
+        first.start(lead)
+        assert first.exit_code() == 1
+
+        (first.directory / "cured").touch()
+        overrides = advised_overrides(first.output)[-1]
+        first.start(f"{lead} {shlex.join(overrides)}")
+        friend.start(commands.follow)
+        friend.wait_for_training(2)
+
+    assert "Resumed from log/ours/checkpoint/step-000000010" in first.output.partition("log/ours-lower-lr")[2]
+    assert friend.steps[0] > 10
+
+
 # --- A slow rise ---
 
 PLATEAU = ("train.n_steps=160", "log.checkpoint_interval=10", "train.global_batch_size=32")
 
 
-def drift(per_step):
-    """Add a growing offset to all losses after step 100."""
+def drift(per_step, offset=0.0):
+    """Add an offset to all losses, which grows from step 100 on."""
     import model
     from decent.run.loop import Loop
 
@@ -106,7 +140,7 @@ def drift(per_step):
     def forward(self, *args, original=model.GPT.forward, **options):
         logits, loss = original(self, *args, **options)
         step = loops[0].step if loops else 0
-        return logits, loss + per_step * max(0, step - 100)
+        return logits, loss + offset + per_step * max(0, step - 100)
 
     Loop.__init__ = remember
     model.GPT.forward = forward
@@ -146,7 +180,7 @@ def test_higher_losses_after_a_change_raise_no_alarm(launcher, tmp_path, change)
     (other := tmp_path / "other").mkdir()
     for name in ("train.bin", "val.bin"):
         (other / name).write_bytes((launcher.corpus / name).read_bytes()[20:])
-    jump = DRIFT.replace("per_step * max(0, step - 100)", "0.3")
+    jump = as_source(drift, 0, 0.3)
 
     keys = (*PLATEAU, "train.lr_schedule.name=constant")
     run_in(tmp_path / "log", launcher, *keys, "train.n_steps=100", code=0)
@@ -156,3 +190,22 @@ def test_higher_losses_after_a_change_raise_no_alarm(launcher, tmp_path, change)
     assert RISE not in run.errors[0]
     assert "overfit" not in run.errors[0]
     assert steps_saved(tmp_path / "log") == [150, 160]
+
+
+def test_rise_during_the_warmup_of_a_fine_tuning_raises_no_alarm(launcher):
+    keys = (f"init_from={launcher.compare_with().dir}", "train.lr_schedule.warmup_steps=150")
+    run = launcher.run(*PLATEAU, *keys, first=DRIFT, code=0)
+    assert RISE not in run.errors[0]
+    assert steps_saved(run.log_dir) == [150, 160]
+
+
+def test_stored_run_continues_its_watch(launcher, tmp_path):
+    write_corpus(tmp_path / "data")
+    run_dir = shutil.copytree(FILES / "6c58ce2c/run", tmp_path / "log/run")
+    keys = (f"data_dir={tmp_path}/data", "train.n_steps=63", "log.eval_interval=1", *STILL)
+
+    run = run_in(
+        tmp_path / "log", launcher, *keys, config=run_dir / "config.toml", first=as_source(drift, 0, 0.2), code=0
+    )
+    assert RISE in run.errors[0]
+    assert "Precision: float16" in run.errors[0]
