@@ -1,0 +1,104 @@
+"""The paper's method on one page, in plain torch.distributed. It trains a small MLP on CPUs:
+
+    PYTHONPATH=. torchrun --standalone --nproc_per_node=4 examples/plain_gossip.py
+
+Every worker i has its own parameters x_i. In step t, with the topology's mixing matrix W_t:
+
+    g_i  =  gradient at x_i          meanwhile, x_i is sent to the peers, and their x_j arrive
+    x_i  <- sum_j W_t[i,j] x_j       mix()
+    x_i  <- x_i + update(g_i)        the optimizer, whose state stays local
+    start sending the new x_i        exchange()
+
+DDP can send a gradient only once it is computed, and needs the result for the same step. Parameters are known a step
+earlier, so they have a whole forward and backward pass to arrive. decent.DecentDP computes the same, up to rounding.
+"""
+
+import torch
+import torch.distributed as dist
+from torch import Tensor, nn
+from torch.nn.utils import parameters_to_vector, vector_to_parameters
+
+from decent.topology import Topology, build_topology
+from optim import AccumAdamW
+
+N_STEPS = 300
+
+
+class PlainGossip(nn.Module):
+    """Averages a module's parameters with a few peers. All workers must call its methods in the same order."""
+
+    def __init__(self, module: nn.Module, topology: Topology) -> None:
+        super().__init__()
+        self.module = module
+        self.topology = topology
+        self.step = 0
+        self.terms: list[tuple[float, Tensor]] = []  # W[i,j] and x_j, for this worker and its peers
+        self.in_flight: list[dist.Work | None] = []
+
+        for p in module.parameters():  # All workers start from rank 0's weights.
+            dist.broadcast(p.detach(), src=0)
+
+    def forward(self, *inputs: object) -> Tensor:
+        return self.module(*inputs)
+
+    def exchange(self) -> None:
+        """Start sending the parameters to this step's peers, and receiving theirs. Return at once."""
+        self.step += 1
+        w = self.topology.matrix(self.step)
+        i = dist.get_rank()
+        x_i = parameters_to_vector(self.parameters()).detach()
+
+        self.terms = [(w[i, i], x_i)]
+        for j in range(dist.get_world_size()):
+            if j != i and w[j, i] > 0:
+                self.in_flight.append(dist.isend(x_i, dst=j))
+            if j != i and w[i, j] > 0:
+                x_j = torch.empty_like(x_i)
+                self.in_flight.append(dist.irecv(x_j, src=j))
+                self.terms.append((w[i, j], x_j))
+
+    def mix(self) -> None:
+        """Wait for the exchange in flight, and replace the parameters with the weighted average."""
+        for work in filter(None, self.in_flight):
+            work.wait()
+        self.in_flight = []
+
+        if self.terms:  # Nothing has been sent before the first step.
+            average = torch.stack([x_j * w_ij for w_ij, x_j in self.terms]).sum(dim=0)
+            vector_to_parameters(average, self.parameters())
+
+
+def main() -> None:
+    dist.init_process_group("gloo")
+    rank = dist.get_rank()
+    world_size = dist.get_world_size()
+    torch.manual_seed(rank)  # Each worker draws its own batches.
+
+    mlp = nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, 1))
+    model = PlainGossip(mlp, build_topology("exp", world_size, local_world_size=1))
+    optimizer = AccumAdamW(model.parameters(), lr=1e-2, accum_steps=2, compile=False)
+
+    for _ in range(N_STEPS):
+        inputs = torch.randn(64, 8)
+        loss = nn.functional.mse_loss(model(inputs), inputs.sum(dim=1, keepdim=True))
+        loss.backward()
+        nn.utils.clip_grad_norm_(model.parameters(), 1.0)
+
+        model.mix()
+        optimizer.step()
+        model.exchange()
+        optimizer.zero_grad()
+
+    # The trained model is the mean over all workers.
+    model.mix()
+    for p in model.parameters():
+        dist.all_reduce(p.detach())
+        p.detach().div_(world_size)
+
+    if rank == 0:
+        print(f"The mean model predicts {model(torch.ones(8)).item():.3f} for the sum of eight ones")
+    dist.destroy_process_group()
+
+
+if __name__ == "__main__":
+    main()
