@@ -23,7 +23,6 @@ SHORT_PAUSES = [
     pytest.param(GOSSIP_JOIN_S, GOSSIP_DROP_S, id="gossip-with-the-model"),
     pytest.param(186, 99, id="streaming-below-five-minutes"),  # from a faster run than the stored one
 ]
-WAITS_TOO_LONG = pytest.mark.xfail(reason="with these pauses, the friend waits for 8% of the evening", strict=True)
 
 
 @pytest.fixture
@@ -59,24 +58,33 @@ def take_part(quarantine, clock):
     return take_part
 
 
-@pytest.mark.parametrize(
-    ("entry_s", "drop_s"),
-    [*SHORT_PAUSES, pytest.param(STREAMING_JOIN_S, STREAMING_DROP_S, id="streaming", marks=WAITS_TOO_LONG)],
-)
-@pytest.mark.parametrize("outage_s", [0, 180, 240, 300])
-def test_friend_who_drops_every_half_hour_is_hardly_kept_waiting(
-    take_part, quarantine, clock, entry_s, drop_s, outage_s
-):
-    waited_s = 0
-    while clock.now_s < EVENING_S:
-        stay_s = -(clock.now_s + entry_s) % 1800
-        could_return_s = clock.now_s + entry_s + stay_s + max(drop_s, outage_s)  # The outage begins with the drop.
-        take_part(entry_s, stay_s, drop_s)
+@pytest.fixture(params=[0, 180, 240, 300])
+def drop_every_half_hour(request, take_part, quarantine, clock):
+    outage_s = request.param
 
-        clock.now_s = max(clock.now_s, could_return_s)
-        waited_s += clock.now_s - could_return_s
-        quarantine.record_progress([])
-    assert waited_s <= 0.05 * EVENING_S
+    def drop_every_half_hour(entry_s, drop_s):
+        """Return the fraction of an evening for which ben waits although his link is back."""
+        waited_s = 0
+        while clock.now_s < EVENING_S:
+            stay_s = -(clock.now_s + entry_s) % 1800
+            could_return_s = clock.now_s + entry_s + stay_s + max(drop_s, outage_s)  # The outage begins with the drop.
+            take_part(entry_s, stay_s, drop_s)
+
+            clock.now_s = max(clock.now_s, could_return_s)
+            waited_s += clock.now_s - could_return_s
+            quarantine.record_progress([])
+        return waited_s / EVENING_S
+
+    return drop_every_half_hour
+
+
+@pytest.mark.parametrize(("entry_s", "drop_s"), SHORT_PAUSES)
+def test_friend_who_drops_every_half_hour_is_hardly_kept_waiting(drop_every_half_hour, entry_s, drop_s):
+    assert drop_every_half_hour(entry_s, drop_s) <= 0.05
+
+
+def test_streaming_friend_on_slow_cores_waits_for_the_stated_8_or_9_percent(drop_every_half_hour):
+    assert round(100 * drop_every_half_hour(STREAMING_JOIN_S, STREAMING_DROP_S)) in (8, 9)
 
 
 @pytest.mark.parametrize(
