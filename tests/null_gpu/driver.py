@@ -38,39 +38,41 @@ def find_package(name: str) -> Path:
 
 def build(directory: Path) -> dict[str, str]:
     """Build the library, and return the environment in which a new process uses it."""
-    headers = find_package("nvidia.cu13") / "include"
-    compiler_headers = find_package("triton") / "backends/nvidia/include"
-
     defaults = directory / "defaults.cpp"
-    lines = [f'extern "C" __attribute__((weak)) long {name}() {{ return 0; }}\n' for name in _list_functions(headers)]
+    lines = [f'extern "C" __attribute__((weak)) long {name}() {{ return 0; }}\n' for name in _list_functions()]
     defaults.write_text("".join(lines))
 
-    options = ["-std=c++17", "-fPIC", "-shared", f"-I{headers}", f"-I{compiler_headers}", f"-Wl,-soname,{LIBRARY}"]
     source = Path(__file__).with_suffix(".cpp")
-    subprocess.run(["g++", *options, source, defaults, "-o", directory / LIBRARY], check=True)
+    _compile(directory / LIBRARY, "-std=c++17", f"-Wl,-soname,{LIBRARY}", source, defaults)
     (directory / "libcuda.so").symlink_to(LIBRARY)
     return {"LD_PRELOAD": str(directory / LIBRARY), "TRITON_LIBCUDA_PATH": str(directory)}
 
 
 def build_cluster(directory: Path) -> Path:
     """Build and return the library of cluster/, which a process must load in front of the driver."""
-    headers = [find_package("nvidia.cu13") / "include", find_package("triton") / "backends/nvidia/include"]
-    options = ["-std=c++20", "-fPIC", "-shared", *(f"-I{path}" for path in headers)]
-    sources = Path(__file__).parent.glob("cluster/*.cpp")
-
     library = directory / "libcluster.so"
-    subprocess.run(["g++", *options, *sources, "-o", library], check=True)
+    _compile(library, "-std=c++20", *Path(__file__).parent.glob("cluster/*.cpp"))
     return library
 
 
-def _list_functions(headers: Path) -> list[str]:
+def _compile(library: Path, *arguments: str | Path) -> None:
+    compiler_headers = find_package("triton") / "backends/nvidia/include"
+    options = ["-fPIC", "-shared", f"-I{_find_cuda_headers()}", f"-I{compiler_headers}"]
+    subprocess.run(["g++", *options, *arguments, "-o", library], check=True)
+
+
+def _find_cuda_headers() -> Path:
+    return find_package("nvidia.cu13") / "include"
+
+
+def _list_functions() -> list[str]:
     """Return all functions of the driver, and those that torch imports from the runtime, cuBLAS and NCCL."""
     names = ("torch_cuda", "c10_cuda", "torch_python", "torch_cpu")
     libraries = [find_package("torch") / f"lib/lib{name}.so" for name in names]
     imports = subprocess.check_output(["nm", "--dynamic", "--undefined-only", *libraries], text=True)
 
     functions = set(re.findall(r" U ((?:cuda[A-Z]|__cuda|cublas|nccl)\w+)", imports))
-    functions |= set(re.findall(r"\bcu[A-Z]\w+", (headers / "cuda.h").read_text()))
+    functions |= set(re.findall(r"\bcu[A-Z]\w+", (_find_cuda_headers() / "cuda.h").read_text()))
     return sorted(functions - {"ncclGetVersion", "ncclGetErrorString"})  # These work without a GPU.
 
 

@@ -9,6 +9,7 @@ from dataclasses import replace
 
 import torch
 
+from decent.ranks.launch import number_nodes
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.hardware import memory
@@ -38,11 +39,13 @@ def _count_gpus(world: World) -> World:
     """Return the World with the numbers of GPUs on which each node's workers agree. A collective."""
     # A node's first worker cannot tell a single GPU from torchrun's --virtual-local-rank, and may assume too many.
     seen = world.all_gather((world.n_gpus, world.local_world_size))
-    nodes = world.find_nodes()
+    nodes = number_nodes([n_workers for _, n_workers in seen])
 
-    devices_by_node: dict[int, int] = {}  # A worker on a CPU counts as one.
+    devices_by_node: dict[int, int] = {}
     for node, (n_gpus, n_workers) in zip(nodes, seen, strict=True):
-        devices_by_node[node] = min(devices_by_node.get(node, n_workers), n_gpus or n_workers)
+        n_devices = n_gpus or n_workers  # A worker on a CPU counts as one.
+        fewest_so_far = devices_by_node.get(node, n_workers)
+        devices_by_node[node] = min(fewest_so_far, n_devices)
 
     workers_per_gpu = math.ceil(world.local_world_size / devices_by_node[nodes[world.rank]])
     return replace(world, workers_per_gpu=workers_per_gpu, n_devices=sum(devices_by_node.values()))
