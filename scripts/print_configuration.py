@@ -38,6 +38,10 @@ together, in one line. [The method](method.md) explains the concepts behind the 
 
 Streaming keeps the file's `fragments` and `island_size`.
 
+**Switching the optimizer also changes `betas`** if the file has the old optimizer's defaults. So
+`train.optim.name=adamw` turns the `[0.9, 0.98]` of `decent-gpt2-small.toml` into `[0.9, 0.95]`. To keep them, add
+`train.optim.betas=0.9,0.98`.
+
 In `log_dir`, `data_dir`, `checkpoint` and `init_from`, a leading `~` is expanded. An environment variable such as
 `$SCRATCH` is an error unless the shell expands it first.
 
