@@ -1,0 +1,88 @@
+"""quickstart.sh and environment.sh, with stand-ins for Python. tests/system/test_installed.py runs the real one."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.launcher import ROOT
+
+NO_TORCH = "ERROR: No matching distribution found for torch==2.13.0"
+
+
+def write_program(path, script):
+    path.write_text(f"#!/bin/sh\n{script}\n")
+    path.chmod(0o755)
+
+
+def write_python(path, minor, *, pip_error=""):
+    """Write a Python 3 of this minor version, whose environment is its own directory."""
+    pretend = f"import sys; sys.version_info = (3, {minor}, 0); sys.prefix = '{path.parent}'"
+    script = f"""
+        case "$*" in
+        -c*) exec "{sys.executable}" -S -c "{pretend}; $2" ;;
+        --version) echo Python 3.{minor}.0 ;;
+        "-m pip install"*) echo "{pip_error}" >&2; [ -z "{pip_error}" ] ;;
+        esac
+    """
+    write_program(path, script)
+
+
+def run_bash(*arguments, programs, cwd):
+    env = {"PATH": f"{programs}:{os.environ['PATH']}", "DECENT": "decent"}
+    return subprocess.run(["bash", *arguments], cwd=cwd, env=env, capture_output=True, text=True)
+
+
+def list_launches(directory, *arguments):
+    """Return the training commands that the quick start runs."""
+    write_program(directory / "python", 'if [ "$1" = -c ]; then echo 0; else echo "$*"; fi')
+    result = run_bash(ROOT / "scripts/quickstart.sh", *arguments, programs=directory, cwd=directory)
+    assert result.returncode == 0, result.stderr
+    return [line for line in result.stdout.splitlines() if line.startswith("-m decent launch")]
+
+
+@pytest.mark.parametrize(
+    "arguments", ["", "--short", "train.topology=ring", "--paper", "--paper log.run_name=my-ddp-2"]
+)
+def test_name_of_any_run_repeats_the_same_commands(tmp_path, arguments):
+    write_program(tmp_path / "date", "echo first")
+    launches = list_launches(tmp_path, *arguments.split())
+    assert len(launches) == (2 if "--paper" in arguments else 1)
+
+    write_program(tmp_path / "date", "echo later")
+    for launch in launches:
+        name_override = launch.split()[-1]
+        assert list_launches(tmp_path, *arguments.split(), name_override) == launches
+
+
+@pytest.mark.parametrize(
+    ("minors", "expected"),
+    [
+        ({"python3": 15, "python3.14": 14}, "python3.14"),
+        ({"python3": 14, "python3.13": 13}, "python3"),
+        ({"python3": 15}, "python3"),
+    ],
+)
+def test_python_with_a_wheel_of_the_pinned_torch_is_preferred(tmp_path, minors, expected):
+    for name, minor in minors.items():
+        write_python(tmp_path / name, minor)
+    script = f"PATH={tmp_path}; . scripts/environment.sh; find_python"
+    assert run_bash("-euc", script, programs=tmp_path, cwd=ROOT).stdout.strip() == expected
+
+
+@pytest.mark.parametrize(
+    ("minor", "pip_error", "exit_code", "expected"),
+    [
+        (15, NO_TORCH, 2, "pip install --upgrade torch"),
+        (15, "", 0, ""),
+        (15, "ERROR: No space left", 1, "No space left"),
+        (14, NO_TORCH, 1, NO_TORCH),
+    ],
+)
+def test_newer_python_is_refused_only_if_pip_finds_no_torch(tmp_path, minor, pip_error, exit_code, expected):
+    write_python(tmp_path / "python", minor, pip_error=pip_error)
+    result = run_bash("-euc", ". scripts/environment.sh; add_packages requirements.txt", programs=tmp_path, cwd=ROOT)
+    assert result.returncode == exit_code
+    assert expected in result.stderr
+    assert len(result.stderr.splitlines()) == (1 if exit_code else 0)
