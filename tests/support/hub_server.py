@@ -1,0 +1,133 @@
+"""A stand-in for the Hugging Face Hub on loopback, for its real client. It serves one directory as every dataset."""
+
+import hashlib
+import json
+import os
+import re
+import threading
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from typing import NamedTuple
+from urllib.parse import parse_qs, unquote, urlsplit
+
+from data.openwebtext.prepare import OPENWEBTEXT
+
+COMMIT = OPENWEBTEXT[2]
+CUT = 0  # In place of a status: close the connection after half of the content.
+
+
+@dataclass
+class Fault:
+    """A status with which to answer the next n_left requests whose "PATH RANGE" matches a pattern."""
+
+    status: int
+    pattern: str = ""
+    n_left: float = float("inf")
+    error_code: str = ""
+
+
+class Request(NamedTuple):
+    path: str
+    n_bytes: int
+
+
+class Hub(ThreadingHTTPServer):
+    def __init__(self, root):
+        super().__init__(("127.0.0.1", 0), _Handler)
+        self.root = root
+        self.url = f"http://127.0.0.1:{self.server_port}"
+        self.requests = []
+        self.fault = None
+        self.ignores_ranges = False
+
+    def environment(self, hf_home):
+        """Return the environment of a client. As its proxy, this server also gets all requests for other hosts."""
+        env = {name: value for name, value in os.environ.items() if not re.match(r"(?i)HF_|\w+_proxy", name)}
+        proxies = {"http_proxy": self.url, "https_proxy": self.url}
+        return env | proxies | {"HF_HOME": str(hf_home), "HF_ENDPOINT": self.url}
+
+    def downloads(self):
+        """Return the requests that were answered with the content of a data file."""
+        return [request for request in self.requests if re.search("/resolve/.*train", request.path) and request.n_bytes]
+
+
+@contextmanager
+def serve_hub(root):
+    with Hub(root) as hub:
+        threading.Thread(target=hub.serve_forever, args=(0.01,), daemon=True).start()
+        try:
+            yield hub
+        finally:
+            hub.shutdown()
+
+
+class _Handler(BaseHTTPRequestHandler):
+    def log_message(self, *_):
+        pass
+
+    def do_GET(self):
+        url = urlsplit(self.path)
+        path = unquote(url.path)
+        body = self.rfile.read(int(self.headers.get("Content-Length", 0))).decode()
+        root = self.server.root
+
+        fault = self.take_fault(path)
+        if fault and fault.status != CUT:
+            self.reply(fault.status, headers={"X-Error-Code": fault.error_code})
+        elif match := re.fullmatch(r"/api/datasets/([^/]+/[^/]+)(/revision/.+)?", path):
+            self.send_json({"id": match[1], "sha": COMMIT})
+        elif (match := re.search(r"/tree/[^/]+/?(.*)", path)) and (root / match[1]).is_dir():
+            pattern = "**/*" if "recursive=true" in url.query.lower() else "*"
+            self.send_json([self.describe(file) for file in sorted((root / match[1]).glob(pattern))])
+        elif "/paths-info/" in path:
+            form = json.loads(body) if body.startswith("{") else parse_qs(body)
+            self.send_json([self.describe(root / name) for name in form["paths"] if (root / name).exists()])
+        elif (match := re.search(r"/resolve/[^/]+/(.+)", path)) and (root / match[1]).is_file():
+            self.send_file(root / match[1], is_cut=fault is not None)
+        else:
+            self.reply(404, headers={"X-Error-Code": "EntryNotFound"})
+
+    do_HEAD = do_POST = do_CONNECT = do_GET
+
+    def take_fault(self, path):
+        fault = self.server.fault
+        if fault and fault.n_left > 0 and re.search(fault.pattern, f"{path} {self.headers['Range']}"):
+            fault.n_left -= 1
+            return fault
+        return None
+
+    def describe(self, path):
+        name = str(path.relative_to(self.server.root))
+        kind = "directory" if path.is_dir() else "file"
+        return {"type": kind, "path": name, "size": path.stat().st_size, "oid": hashlib.sha1(name.encode()).hexdigest()}
+
+    def send_json(self, value):
+        self.reply(200, json.dumps(value).encode(), headers={"Content-Type": "application/json"})
+
+    def send_file(self, path, *, is_cut):
+        headers = {"ETag": self.describe(path)["oid"]}
+        match = re.fullmatch(r"bytes=(\d+)-(\d+)", self.headers.get("Range", ""))
+        if match is None or self.server.ignores_ranges:
+            self.reply(200, path.read_bytes(), headers=headers, is_cut=is_cut)
+            return
+
+        first, last = map(int, match.groups())
+        with open(path, "rb") as file:
+            file.seek(first)
+            self.reply(206, file.read(last + 1 - first), headers=headers, is_cut=is_cut)
+
+    def reply(self, status, content=b"", *, headers, is_cut=False):
+        self.send_response(status)
+        for name, value in {"Content-Length": len(content), "X-Repo-Commit": COMMIT, **headers}.items():
+            self.send_header(name, str(value))
+
+        if self.command == "HEAD":
+            content = b""
+        elif is_cut:
+            content = content[: len(content) // 2]
+
+        self.server.requests.append(Request(self.path, len(content)))
+        with suppress(ConnectionError):  # The client may have been terminated.
+            self.end_headers()
+            self.wfile.write(content)

@@ -1,0 +1,320 @@
+"""Datasets from a stand-in for the Hugging Face Hub: their documents, traffic, progress, cache and outages."""
+
+import gzip
+import json
+import os
+import random
+import shutil
+import subprocess
+import sys
+import tracemalloc
+import zipfile
+from types import SimpleNamespace
+
+import datasets
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from huggingface_hub import HfFileSystem, constants
+
+from data.openwebtext import prepare as openwebtext
+from data.prepare import hub_files, hub_shards, outages
+from data.prepare.sources import hub_dataset
+from data.tokenizer import gpt2_merges
+from tests.support.hub_server import COMMIT, CUT, Fault, serve_hub
+from tests.support.launcher import ROOT
+from tests.unit.data.commands import run_main, run_script
+
+BLOCK_BYTES = 2**16
+IN_MID_FILE = rf"train-00001.* bytes={2 * BLOCK_BYTES}-"
+
+pytestmark = [
+    pytest.mark.filterwarnings("ignore:This process:DeprecationWarning"),  # Python 3.12 on fork beside threads
+    pytest.mark.filterwarnings("ignore::ResourceWarning"),  # The datasets library leaves compressed files open.
+]
+
+
+@pytest.fixture
+def hub(tmp_path, monkeypatch):
+    """Provide an empty Hub, which this process uses with small blocks and an empty cache."""
+    home = tmp_path / "hf"
+    home.mkdir()
+    (home / "merges.txt").write_bytes(gpt2_merges())
+    (tmp_path / "repo/plain_text").mkdir(parents=True)
+
+    with serve_hub(tmp_path / "repo") as hub:
+        monkeypatch.setattr(constants, "ENDPOINT", hub.url)
+        monkeypatch.setattr(
+            constants, "HUGGINGFACE_CO_URL_TEMPLATE", hub.url + "/{repo_id}/resolve/{revision}/{filename}"
+        )
+        monkeypatch.setattr(constants, "HF_HOME", str(home))
+        monkeypatch.setattr(constants, "HF_HUB_CACHE", str(home / "hub"))
+        monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", True)
+        monkeypatch.setattr(datasets.config, "HF_ENDPOINT", hub.url)
+        monkeypatch.setattr(datasets.config, "HF_DATASETS_CACHE", home / "datasets")
+        monkeypatch.setattr(datasets.config, "HF_UPDATE_DOWNLOAD_COUNTS", False)
+        monkeypatch.setattr(hub_files, "_DEFAULT_BLOCK_BYTES", BLOCK_BYTES)
+        monkeypatch.setattr(hub_shards, "_BLOCK_BYTES", BLOCK_BYTES)
+        write_card(hub)
+        yield hub
+
+    HfFileSystem.clear_instance_cache()
+    hub_files.HubFileSystem.clear_instance_cache()
+
+
+@pytest.fixture(autouse=True)
+def pauses_s(monkeypatch):
+    """Provide the pauses between retries, which pass on a simulated clock."""
+    pauses_s = []
+    monkeypatch.setattr(outages, "time", SimpleNamespace(sleep=pauses_s.append, monotonic=lambda: sum(pauses_s)))
+    monkeypatch.setattr(outages, "_last_failure_s", float("-inf"))
+    return pauses_s
+
+
+def write_card(hub, **options):
+    config = {"config_name": "plain_text", "default": True, "data_files": "plain_text/train-*", **options}
+    (hub.root / "README.md").write_text(f"---\nconfigs: {json.dumps([config])}\n---\n")
+
+
+def write_files(hub, extension="parquet", *, n_files=8, n_rows=1000, group_rows=100):
+    """Write a dataset whose second file has n_rows, and whose others are tiny. Return its texts."""
+    rng = random.Random(0)
+    all_texts = []
+    for index in range(n_files):
+        texts = [f"text {rng.randbytes(300).hex()}" for _ in range(n_rows if index == 1 else 3)]
+        all_texts += texts
+
+        path = hub.root / f"plain_text/train-{index:05}-of-{n_files:05}.{extension}"
+        table = pa.table({"text": texts, "title": [text[::-1] for text in texts]})
+        lines = "".join(json.dumps({"text": text}) + "\n" for text in texts).encode()
+        if extension == "parquet":
+            pq.write_table(table, path, row_group_size=group_rows, write_statistics=False)
+        elif extension == "arrow":
+            with pa.ipc.new_stream(path, table.schema) as writer:
+                writer.write_table(table, group_rows)
+        elif extension == "zip":
+            with zipfile.ZipFile(path, "w") as archive:
+                archive.writestr("a.jsonl", lines)
+        elif extension in ("txt", "csv"):
+            path.write_text("\n".join(texts if extension == "txt" else ["text", *texts]))
+        else:
+            path.write_bytes(gzip.compress(lines) if extension == "jsonl.gz" else lines)
+    return all_texts
+
+
+def load(text_key="text", config=None):
+    return hub_dataset("some/texts", config, None, text_key)
+
+
+def documents_of(corpus):
+    return [document for shard in range(len(corpus.shards)) for document, _ in corpus.read(shard)]
+
+
+def downloaded_fraction(hub):
+    n_bytes = sum(path.stat().st_size for path in hub.root.glob("plain_text/*"))
+    return sum(request.n_bytes for request in hub.downloads()) / n_bytes
+
+
+def fill_cache(hub, name="some/texts"):
+    snapshot = hub.root.parent / f"hf/hub/datasets--{name.replace('/', '--')}/snapshots" / COMMIT
+    return shutil.copytree(hub.root, snapshot)
+
+
+def assert_equals_local_preparation(hub, out):
+    local = out.with_name("local")
+    run_main("--input", hub.root / "plain_text", "--val-fraction=0.0005", "--out", local)
+    for name in ("train.bin", "val.bin"):
+        assert (out / name).read_bytes() == (local / name).read_bytes()
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [("", 8), ("--hub=a/b", 8), ("--hub=a/b --num-proc=20", 20), ("--input=a.txt", 128)],
+)
+def test_hub_dataset_gets_at_most_eight_workers_by_default(monkeypatch, options, expected):
+    monkeypatch.setattr(openwebtext, "count_cores", lambda: 128)
+    monkeypatch.setattr(sys, "argv", ["prepare.py", "--out=out", *options.split()])
+    assert openwebtext.parse_args().num_proc == expected
+
+
+@pytest.mark.parametrize("group_rows", [100, 5000])
+@pytest.mark.parametrize("text_key", ["text", ("title", "text")])
+def test_each_byte_of_eight_files_is_downloaded_about_once(hub, text_key, group_rows):
+    texts = write_files(hub, n_rows=5000, group_rows=group_rows)
+    expected = texts if text_key == "text" else [f"{text[::-1]}\n{text}" for text in texts]
+    assert documents_of(load(text_key)) == expected
+    assert downloaded_fraction(hub) < 1.05
+
+
+def test_few_files_are_divided_at_a_bounded_cost(hub):
+    texts = write_files(hub, n_files=2, n_rows=10_000)
+    corpus = load()
+    assert len(corpus.shards) >= 8
+    assert documents_of(corpus) == texts
+    assert downloaded_fraction(hub) < 1.5
+
+
+def test_reader_holds_little_of_a_parquet_file(hub):
+    write_files(hub, n_rows=10_000)
+    documents = load().read(1)
+    next(documents)
+    assert downloaded_fraction(hub) < 0.05
+
+    arrow_bytes = pa.total_allocated_bytes()
+    tracemalloc.start()
+    held_bytes = [tracemalloc.get_traced_memory()[0] + pa.total_allocated_bytes() - arrow_bytes for _ in documents]
+    tracemalloc.stop()
+    assert max(held_bytes) < 3e6  # The file has 12 MB.
+
+
+@pytest.mark.parametrize("is_cached", [False, True])
+@pytest.mark.parametrize("extension", ["parquet", "jsonl.gz"])
+def test_progress_advances_within_a_file(hub, extension, is_cached):
+    write_files(hub, extension, n_rows=3000)
+    if extension != "parquet":
+        write_card(hub, chunksize=2**16)  # The default is 10 MB.
+    if is_cached:
+        fill_cache(hub)
+
+    fractions = [fraction for _, fraction in load().read(1)]
+    assert fractions == pytest.approx([row / 3000 for row in range(3000)], abs=0.3)
+
+
+def test_files_are_cast_to_the_schema_of_the_dataset(hub):
+    pq.write_table(pa.table({"text": ["a"], "title": ["b"]}), hub.root / "plain_text/train-0.parquet")
+    pq.write_table(pa.table({"title": [1.0], "text": [2]}), hub.root / "plain_text/train-1.parquet")
+    pq.write_table(pa.table({"text": ["c"]}), hub.root / "plain_text/train-2.parquet")
+    assert documents_of(load(("title", "text"))) == ["b\na", "1\n2", "c"]
+
+
+def test_row_filter_of_the_dataset_card_applies(hub):
+    texts = write_files(hub, n_rows=3)
+    write_card(hub, filters=[["text", "!=", texts[0]]])
+    assert documents_of(load()) == texts[1:]
+
+
+@pytest.mark.parametrize("extension", ["parquet", "jsonl.gz"])
+def test_only_files_that_the_cache_lacks_are_downloaded(hub, extension):
+    texts = write_files(hub, extension, n_rows=3)
+    *_, missing, truncated = sorted(fill_cache(hub).glob("plain_text/*"))
+    missing.unlink()
+    os.truncate(truncated, 100)
+
+    assert documents_of(load()) == texts
+    assert {os.path.basename(request.path) for request in hub.downloads()} == {missing.name, truncated.name}
+
+
+def test_mirror_may_ignore_ranges(hub):
+    texts = write_files(hub)
+    hub.ignores_ranges = True
+    assert documents_of(load()) == texts
+    assert downloaded_fraction(hub) < 1.05
+
+
+@pytest.mark.parametrize(
+    ("extension", "status"),
+    [("parquet", 502), ("parquet", CUT), ("jsonl.gz", 500), ("txt", 503), ("csv", 504), ("arrow", 429), ("zip", 502)],
+)
+def test_outage_in_mid_file_costs_no_document_and_prints_one_line(hub, capsys, pauses_s, extension, status):
+    texts = write_files(hub, extension)
+    corpus = load()
+    hub.fault = Fault(status, IN_MID_FILE, n_left=40)
+
+    assert documents_of(corpus) == texts
+    assert sum(pauses_s) > 9 * 60
+    [line] = capsys.readouterr().err.splitlines()
+    assert "10 minutes" in line
+
+
+@pytest.mark.parametrize("pattern", ["", "README", "/tree/", "train-00000"])
+def test_outage_at_the_start_is_waited_out(hub, monkeypatch, pattern):
+    monkeypatch.setattr("time.sleep", lambda _: None)  # The Hub's client also retries some of these requests.
+    texts = write_files(hub, n_rows=3)
+    hub.fault = Fault(503, pattern, n_left=15)
+    assert documents_of(load()) == texts
+    assert hub.fault.n_left <= 0
+
+
+@pytest.mark.parametrize("extension", ["parquet", "jsonl"])
+@pytest.mark.parametrize(("status", "expected_wait_s"), [(504, 600), (403, 0)])
+def test_lasting_failure_says_how_to_resume(hub, pauses_s, extension, status, expected_wait_s):
+    write_files(hub, extension)
+    hub.fault = Fault(status, IN_MID_FILE)
+    with pytest.raises(ValueError, match=rf"(?s)shard 1: .*{status}.*same command to resume$") as caught:
+        documents_of(load())
+    assert sum(pauses_s) == expected_wait_s
+    assert ("hf auth login" in str(caught.value)) == (status == 403)
+
+
+@pytest.mark.parametrize(
+    ("fault", "options", "expected"),
+    [
+        (Fault(401, error_code="RepoNotFound"), {}, {"check its name", "hf auth login"}),
+        (Fault(403, "/resolve/", error_code="GatedRepo"), {}, {"request access", "hf auth login"}),
+        (Fault(404, error_code="RevisionNotFound"), {}, {"--revision"}),
+        (None, {"text_key": "body"}, {"--text-key"}),
+        (None, {"config": "other"}, {"'plain_text'"}),
+    ],
+)
+def test_invalid_request_fails_at_once_with_only_its_own_advice(hub, pauses_s, fault, options, expected):
+    write_files(hub, n_rows=3)
+    hub.fault = fault
+    with pytest.raises(ValueError, match="some/texts") as caught:
+        load(**options)
+
+    phrases = expected | {"hf auth login", "HF_ENDPOINT", "resume", "check its name"}
+    assert {phrase for phrase in phrases if phrase in str(caught.value)} == expected
+    assert not pauses_s
+
+
+def test_workers_share_one_warning(hub, tmp_path):
+    write_files(hub, n_rows=3)
+    hub.fault = Fault(502, "train-0000[1-7]", n_left=30)
+    assert run_main("--out", tmp_path / "out", "--num-proc=3").count("retrying") == 1
+    assert_equals_local_preparation(hub, tmp_path / "out")
+
+
+def test_resumed_preparation_downloads_only_the_unfinished_files(hub, tmp_path):
+    write_files(hub, n_rows=3)
+    hub.fault = Fault(403, "train-00007")
+    run_main("--out", tmp_path / "out", "--skip-bad", returncode=2)
+
+    hub.fault = None
+    hub.requests.clear()
+    run_main("--out", tmp_path / "out", "--skip-bad")
+    assert len(hub.downloads()) == 2  # The first file provides the schema.
+    assert_equals_local_preparation(hub, tmp_path / "out")
+
+
+def test_parts_of_another_sharding_are_not_reused(hub, tmp_path, monkeypatch):
+    write_files(hub, n_rows=30, group_rows=5)
+    hub.fault = Fault(403, "train-00007")
+    run_main("--out", tmp_path / "out", returncode=2)
+
+    hub.fault = None
+    monkeypatch.setattr(hub_shards, "_MIN_FILES_TO_SHARD_BY_FILE", 64)
+    run_main("--out", tmp_path / "out")
+    assert_equals_local_preparation(hub, tmp_path / "out")
+
+
+@pytest.mark.extended
+def test_hf_datasets_offline_sends_no_request(hub, tmp_path):
+    write_files(hub, n_rows=3)
+    fill_cache(hub, openwebtext.OPENWEBTEXT[0])
+    run_script("--out", tmp_path / "out", env=hub.environment(tmp_path / "hf") | {"HF_DATASETS_OFFLINE": "1"})
+    assert hub.requests == []
+    assert_equals_local_preparation(hub, tmp_path / "out")
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("extension", ["parquet", "jsonl"])
+def test_spawned_workers_wait_out_an_outage(hub, tmp_path, extension):
+    write_files(hub, extension, n_rows=3)
+    hub.fault = Fault(502, "train-00005.* bytes", n_left=1)
+    code = "import multiprocessing; multiprocessing.set_start_method('spawn'); "
+    code += "from data.openwebtext.prepare import main; main()"
+    command = [sys.executable, "-c", code, "--num-proc=1", "--out", tmp_path / "out"]
+
+    result = subprocess.run(command, cwd=ROOT, env=hub.environment(tmp_path / "hf"), capture_output=True, text=True)
+    assert result.stderr.count("retrying") == 1
+    assert_equals_local_preparation(hub, tmp_path / "out")
