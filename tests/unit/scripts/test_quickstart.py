@@ -75,6 +75,7 @@ def test_python_with_a_wheel_of_the_pinned_torch_is_preferred(tmp_path, minors, 
     ("minor", "pip_error", "exit_code", "expected"),
     [
         (15, NO_TORCH, 2, "pip install --upgrade torch"),
+        (15, "ERROR: Cannot install torch==2.13.0 because of ResolutionImpossible", 2, "Python 3.11 to 3.14"),
         (15, "", 0, ""),
         (15, "ERROR: No space left", 1, "No space left"),
         (14, NO_TORCH, 1, NO_TORCH),
@@ -82,6 +83,7 @@ def test_python_with_a_wheel_of_the_pinned_torch_is_preferred(tmp_path, minors, 
 )
 def test_newer_python_is_refused_only_if_pip_finds_no_torch(tmp_path, minor, pip_error, exit_code, expected):
     write_python(tmp_path / "python", minor, pip_error=pip_error)
+    (tmp_path / ".ours").touch()
     result = run_bash("-euc", ". scripts/environment.sh; add_packages requirements.txt", programs=tmp_path, cwd=ROOT)
     assert result.returncode == exit_code
     assert expected in result.stderr
