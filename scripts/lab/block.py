@@ -17,6 +17,7 @@ class BlockSettings(NamedTuple):
     straggler: float  # additional factor for one random worker per step
     result_path: str  # where rank 0 writes the BlockResult, as JSON
     settling_steps: int = 0  # untimed steps after the warm-up
+    bucket_mb: float | None = None  # of DDP and decent-dp; None keeps their defaults
 
 
 class BlockResult(NamedTuple):
@@ -27,6 +28,8 @@ class BlockResult(NamedTuple):
     sent_mb: float  # per step, through a node's NIC
     startup_mb: float  # before the first step, through a node's NIC
     gossip_every: int | None  # with "auto", the value at the end; None for other backends than gossip
+    cpu_ms: float = 0.0  # CPU time per step, as the sum over all workers
+    n_buckets: int | None = None  # of DDP and decent-dp
 
 
 def has_word(variant: str, word: str) -> bool:

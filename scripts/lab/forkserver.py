@@ -27,7 +27,7 @@ from scripts.lab.workers import STORE_TIMEOUT, Layout, run_module, wait_for_work
 ROOT = Path(__file__).resolve().parents[2]
 STORE_HOST = "node0"
 FIRST_STORE_PORT = 29400
-PRELOADED_MODULES = ("train", "torch._dynamo")  # Every optimizer imports torch._dynamo in its first step.
+PRELOADED_MODULES = ("train", "torch._dynamo", "numpy.ma")  # Every run imports the last two lazily.
 
 
 class Job(NamedTuple):

@@ -73,6 +73,28 @@ def test_emulated_gradients_become_ready_in_the_order_of_the_real_model(monkeypa
     assert gradient_order(emulated.EmulatedGPT(cfg, 4, settings)) == gradient_order(GPT(cfg, 4))
 
 
+def test_block_succeeds_if_a_peer_exits_during_the_last_barrier(monkeypatch, tmp_path):
+    result_path = tmp_path / "block.json"
+
+    def barrier():
+        if result_path.exists():
+            raise RuntimeError("Connection closed by peer")
+
+    monkeypatch.setattr(emulated, "dist", SimpleNamespace(barrier=barrier))
+    monkeypatch.setattr(emulated, "os", SimpleNamespace(_exit=sys.exit))
+    monkeypatch.setattr(emulated, "_sent_bytes", lambda: 0)
+    settings = BlockSettings(
+        "none", steps=1, round=0, sequence_ms=0, slowness=[1], straggler=1, result_path=result_path
+    )
+    block = emulated.Block(settings)
+    world = SimpleNamespace(rank=0, all_gather=lambda value: [value])
+
+    for _ in range(emulated.WARM_UP):
+        block._after_update(world, None)
+    with pytest.raises(SystemExit, match="0"):
+        block._after_update(world, None)
+
+
 @pytest.mark.parametrize(("word", "expected"), [("_adamw", "AdamW"), ("_accumadamw", "AccumAdamW")])
 def test_decent_dp_has_the_optimizer_of_its_name(monkeypatch, word, expected):
     """decent-dp is optional, so a stub of its wrapper records the optimizer factory."""
@@ -103,6 +125,7 @@ def test_variant_that_cannot_run_is_skipped(monkeypatch, capsys):
     [
         ("--steps=0", "'0'"),
         ("--arms=exp,exp_fp8", "'fp8'"),
+        *((f"--bucket-mb={text}", "0.5") for text in ("0", "-1", "nan")),
         ("--nodes=201", "'201'"),
         ("--slowness=1,x", "'1,x'"),
         *((f"--latency={text}", "25ms") for text in ("", "25", "-1ms", "1000ms", "25ms,")),
