@@ -73,21 +73,22 @@ def test_emulated_gradients_become_ready_in_the_order_of_the_real_model(monkeypa
     assert gradient_order(emulated.EmulatedGPT(cfg, 4, settings)) == gradient_order(GPT(cfg, 4))
 
 
-def test_block_succeeds_if_a_peer_exits_during_the_last_barrier(monkeypatch, tmp_path):
+def test_end_of_a_block_needs_no_connection_to_peers_that_may_have_exited(monkeypatch, tmp_path):
     result_path = tmp_path / "block.json"
 
     def barrier():
         if result_path.exists():
             raise RuntimeError("Connection closed by peer")
 
-    monkeypatch.setattr(emulated, "dist", SimpleNamespace(barrier=barrier))
+    monkeypatch.setattr(emulated.dist, "barrier", barrier)
+    monkeypatch.setattr(emulated.dist.distributed_c10d, "_get_default_store", emulated.dist.HashStore)
     monkeypatch.setattr(emulated, "os", SimpleNamespace(_exit=sys.exit))
     monkeypatch.setattr(emulated, "_sent_bytes", lambda: 0)
     settings = BlockSettings(
         "none", steps=1, round=0, sequence_ms=0, slowness=[1], straggler=1, result_path=result_path
     )
     block = emulated.Block(settings)
-    world = SimpleNamespace(rank=0, all_gather=lambda value: [value])
+    world = SimpleNamespace(rank=0, world_size=1, all_gather=lambda value: [value])
 
     for _ in range(emulated.WARM_UP):
         block._after_update(world, None)
