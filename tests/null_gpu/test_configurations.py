@@ -43,7 +43,7 @@ SETUPS = [
 
 def test_no_configuration_is_left_out():
     shipped = {path.stem for path in ROOT.glob("config/*.toml")}
-    for_cpus = {"quickstart", "gpt2-tiny", "decent-gpt2-tiny"}
+    for_cpus = {"quickstart", "shakespeare-char", "gpt2-tiny", "decent-gpt2-tiny"}
     assert shipped - {setup.config for setup in SETUPS} == for_cpus
 
 
