@@ -113,6 +113,7 @@ is_near_limit=no
 is_terminated=no # The job is out of time, canceled or preempted, and SIGKILL follows soon.
 is_requeued=no
 trap 'is_near_limit=yes; stop_workers' USR1
+# If scontrol fails in this trap, the script goes on, and tries again once the workers have exited.
 trap 'is_terminated=yes; stop_workers; requeue_if_due running || is_requeued=no' TERM
 
 cd "$SLURM_SUBMIT_DIR" # SLURM runs a copy of this file from its spool directory.

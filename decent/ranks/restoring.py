@@ -10,7 +10,7 @@ another CPU or build of torch, so every restart would send a whole model, only f
 
 Ranks that have drawn different weights, as with a seed per rank, keep the broadcast: the user's code may rely on it.
 
-The note is kept here, and is no argument, so that it reaches a backend through any code that creates one.
+The expectation is kept here, and is no argument, so that it reaches a backend through any code that creates one.
 """
 
 from collections.abc import Iterable, Sequence

@@ -145,12 +145,16 @@ class Evaluator:
 
         # The alarm ignores a rise that follows a higher learning rate, but that is no overfitting either.
         best = self._early_stopping.best
-        if best is None or (log.last.get("val_loss") or 0.0) <= best.val_loss + CLEAR_RISE:
+        last_val_loss = log.last.get("val_loss") or 0.0
+        if best is None or last_val_loss <= best.val_loss + CLEAR_RISE:
             return None
 
-        at_best = read_evaluations(log.run_dir).get(best.step, {})
-        has_risen = (log.last.get("train_loss") or 0.0) > (at_best.get("train_loss") or math.inf)
-        return ending.Divergence(log.alarm.find_way_back(best.step)) if has_risen else None
+        record_at_best = read_evaluations(log.run_dir).get(best.step, {})
+        train_loss_at_best = record_at_best.get("train_loss") or math.inf
+        last_train_loss = log.last.get("train_loss") or 0.0
+        if last_train_loss > train_loss_at_best:
+            return ending.Divergence(log.alarm.find_way_back(best.step))
+        return None
 
     def _find_unsaved(self) -> Score | None:
         """Return the best score if writing its model has failed. A disk that has only missed it does not count."""

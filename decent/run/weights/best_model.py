@@ -28,7 +28,8 @@ from decent.run.interfaces import LanguageModel
 
 FILE_NAME = "best_model.pth"
 
-# Held while a new file takes room beside the old one. A checkpoint that finds the disk full holds it to write alone.
+# The best model's writer holds this lock while its temporary file exists. The checkpoints' writer takes it before it
+# judges whether the disk is full, so that this file does not count.
 WRITE_LOCK = threading.Lock()
 
 
