@@ -21,6 +21,7 @@ from typing import TYPE_CHECKING, NoReturn
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
+from decent.files.fast_exit import skip_collection_at_exit
 from decent.files.notebook import is_in_notebook, run_beside_notebook
 
 # Modules that need torch are imported inside the functions, so that --help does not wait for it.
@@ -159,4 +160,5 @@ def torchrun_options(arguments: list[str]) -> list[str]:
 if __name__ == "__main__":
     if is_in_notebook():
         run_beside_notebook()
+    skip_collection_at_exit()
     sys.exit(main(sys.argv[1:]))

@@ -3,6 +3,7 @@
 Its argument is the script. It exits with 0 if neither the script nor any module that it imports has set one.
 """
 
+import gc
 import os
 import sys
 from importlib import import_module
@@ -14,6 +15,7 @@ def main() -> None:
     own_directory = os.path.dirname(__file__)  # Its files would hide modules of the same names.
     sys.path[:] = [str(script.parent), *(entry for entry in sys.path if entry != own_directory)]
 
+    gc.disable()  # Imports create many objects and little garbage.
     import_module("torch")  # The script begins with it, and its own variables are the same in a spare.
     sys.addaudithook(_exit_at_a_variable)
     import_module(script.stem)
