@@ -1,5 +1,6 @@
 """Runs a shipped configuration, scaled down, on nodes with null GPUs or on their CPUs."""
 
+import functools
 import shutil
 from typing import NamedTuple
 
@@ -8,6 +9,7 @@ import torch
 from decent import allreduce_dp
 from decent.gossip import exchange
 from decent.ranks import waiting
+from decent.transport.channel import Channel, wait_for_all
 from tests.null_gpu.cluster import values
 from tests.null_gpu.cluster.traces import find_faults, list_groups, read_traces
 from tests.null_gpu.driver import A100
@@ -80,8 +82,29 @@ def launch(launcher, place, config, *overrides, n=4, nodes=1, gpus, first="", co
     return Launch(run, traces)
 
 
-def launch_on_cpus(launcher, config, *overrides, n=4, nodes=1):
-    return launch(launcher, launcher.place(), config, *overrides, n=n, nodes=nodes, gpus=0)
+@functools.cache
+def launch_on_cpus(launcher, config, *overrides, n=4, nodes=1, first=""):
+    """Return a reference run. Tests with the same arguments share it, so they must not modify it."""
+    return launch(launcher, launcher.place(), config, *overrides, n=n, nodes=nodes, gpus=0, first=first)
+
+
+def sum_in_rank_order():
+    """Make gossip on CPUs add its terms in the order of nccl.cpp.
+
+    gloo's order rounds differently from three ranks on, and Adam amplifies that wherever a gradient is almost zero.
+    """
+
+    def all_reduce_(channel, x, ranks):
+        terms = [x.new_empty(x.shape) for _ in ranks]
+        wait_for_all([channel._process_group(ranks).allgather([terms], [x.contiguous()])])
+        x.copy_(sum(terms))
+
+    def reduce_to_owners(channel, shards, owners):
+        all_reduce_(channel, shards, owners)
+        return []
+
+    Channel.all_reduce_ = all_reduce_
+    Channel.reduce_to_owners = reduce_to_owners
 
 
 def set_up_worker(n_gpus):

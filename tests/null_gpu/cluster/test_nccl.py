@@ -12,6 +12,7 @@ from tests.support.faults import CRASH, at_call, is_rank, send_signal
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(3 * TIMEOUT_S)]
 
+SUM_IN_RANK_ORDER = "from tests.null_gpu.cluster.launches import sum_in_rank_order; sum_in_rank_order()"
 TWO_BY_TWO = {"n": 4, "nodes": 2, "gpus": 2}
 BOTH_ARMS = pytest.mark.parametrize(
     ("config", "backend"), [(GOSSIP, "DecentDP"), (DDP, "AllReduceDP")], ids=["gossip", "ddp"]
@@ -46,9 +47,11 @@ def test_arm_gives_the_parameters_of_cpus_through_a_stop_and_a_resume(cluster_la
 def test_gossip_on_the_papers_sixteen_gpus_gives_the_parameters_of_cpus(cluster_launcher, tmp_path):
     one_period = ("train.n_steps=5", "log.eval_interval=5")
     on_gpus = launch(cluster_launcher, tmp_path, GOSSIP, *one_period, n=16, nodes=4, gpus=4)
+    on_cpus = launch_on_cpus(cluster_launcher, GOSSIP, *one_period, n=16, nodes=4, first=SUM_IN_RANK_ORDER)
 
     assert "alternating-exp-ring" in on_gpus.run.errors[0]
-    assert_close(on_gpus, launch_on_cpus(cluster_launcher, GOSSIP, *one_period, n=16, nodes=4))
+    assert_close(on_gpus, on_cpus)
+    assert_equal(on_gpus.parameters, on_cpus.parameters)
 
 
 def test_islands_give_the_parameters_of_cpus(cluster_launcher, tmp_path):
