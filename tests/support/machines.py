@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from tests.support.faults import pace_steps
 from tests.support.launcher import ROOT, free_port
+from tests.support.mishaps import MODULE_OF_THE_COMMAND
 
 JOIN = shlex.join([sys.executable, str(ROOT / "scripts/join.py")])
 ENDLESS = "train.n_steps=1000000 log.eval_interval=1000000 log.interval=1 log.run_name=ours"
@@ -38,6 +39,11 @@ class Machine:
             file.write(
                 f"import runpy; runpy.run_path({str(ROOT / 'tests/support/mishaps.py')!r}, run_name='__main__')\n"
             )
+
+    def patch_command(self, code):
+        """Make `decent join` itself run this Python code when it starts. Its workers do not."""
+        with open(self.directory / "sitecustomize.py", "a") as file:
+            file.write(f"before_import({MODULE_OF_THE_COMMAND!r}, lambda: exec({code!r}, {{}}))\n")
 
     def start(self, command):
         """Start a shell command, whose process id in its own namespace goes to the file `pid`."""

@@ -7,17 +7,33 @@ import os
 import signal
 import sys
 
+MODULE_OF_THE_COMMAND = "scripts.common.join_newcomer"  # `decent join` imports it after torch, and no worker does.
+
+
+def before_import(module_name, function):
+    """Call a function before a module is first imported. An audit hook would slow the whole process by a tenth."""
+    pending = {module_name}
+
+    class Watcher:
+        def find_spec(self, name, path, target=None):
+            if name in pending:
+                pending.clear()
+                function()
+
+    sys.meta_path.insert(0, Watcher())
+
 
 def when_worker_starts(function):
     """Call a function when this process becomes a worker. A spare does when it gets its rank, and a command never."""
 
-    def watch(event, arguments):
-        if event == "os.putenv" and arguments[0] == b"RANK":
+    def putenv(name, value, original=os.putenv):
+        if name == b"RANK":
             function()
+        original(name, value)
 
     is_spare = "LOCAL_RANK" in os.environ and "RANK" not in os.environ
     if is_spare:
-        sys.addaudithook(watch)
+        os.putenv = putenv
     elif "DECENT_JOIN_NOTES" in os.environ:
         function()
 
@@ -28,11 +44,8 @@ def break_imports():
         sys.modules["model"] = None
 
 
-def vanish_in_the_rendezvous(event, arguments):
+def vanish_in_the_rendezvous():
     """Kill the command after it has got a place in a round, and before its workers have ranks."""
-    if event != "import" or arguments[0] != "torch.distributed.elastic.agent.server.local_elastic_agent":
-        return
-
     from torch.distributed.elastic.agent.server.api import SimpleElasticAgent
 
     def assign_ranks(*args, original=SimpleElasticAgent._assign_worker_ranks):
@@ -52,5 +65,5 @@ def press_ctrl_c_during_a_write(event, arguments):
 
 if __name__ == "__main__":
     when_worker_starts(break_imports)
-    sys.addaudithook(vanish_in_the_rendezvous)
-    sys.addaudithook(press_ctrl_c_during_a_write)
+    before_import("torch.distributed.elastic.agent.server.local_elastic_agent", vanish_in_the_rendezvous)
+    before_import(MODULE_OF_THE_COMMAND, lambda: sys.addaudithook(press_ctrl_c_during_a_write))

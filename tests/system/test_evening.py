@@ -1,7 +1,8 @@
 """An evening of five machines with streaming DiLoCo, of which four are unwell in turn. Nobody helps the run.
 
 The compute is sleeps, and everything else is real. The test sees the run as its owner does, through `decent status`
-and the first machine's screen. With -s, it prints what each fault has cost, and what the status showed.
+and the first machine's screen. With -s, it prints what each fault has cost, and what the status showed. Only
+with LONG_TESTS=1 does a machine wait outside for its whole time.
 """
 
 import json
@@ -20,19 +21,29 @@ import pytest
 from scripts.lab.network import build_lab
 from tests.support.desktop import become_desktop
 from tests.support.launcher import ROOT
+from tests.support.long_form import IS_LONG
 from tests.support.machines import JOIN, Machine, stopping
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow, pytest.mark.fault]
 
 FIRST_ADDRESS = "10.88.0.11"
 STATUS = shlex.join([sys.executable, str(ROOT / "scripts/status.py"), FIRST_ADDRESS, "--watch", "--json"])
-N_STEPS = 3000
+N_STEPS = 3000 if IS_LONG else 1250  # The run must outlast all faults.
 SETTINGS = (
     f"log.run_name=ours train.n_steps={N_STEPS} train.backend=diloco train.streaming=true train.optim.name=muon "
     "train.optim.accum_steps=1 train.global_batch_size=200 train.context_length=4 log.interval=1 "
     "log.eval_interval=250 log.eval_steps=1 log.checkpoint_interval=500"
 )
 CALM_STEPS = 60
+
+# Each file named hour* in the first machine's directory advances the clock of its quarantine by an hour.
+ADJUSTABLE_CLOCK = """
+import functools, glob, time
+from decent.join.quarantine import Quarantine
+def clock():
+    return time.monotonic() + 3600 * len(glob.glob("hour*"))
+Quarantine.__init__ = functools.partialmethod(Quarantine.__init__, clock=clock)
+"""
 
 
 class Stretch(NamedTuple):
@@ -74,7 +85,12 @@ class Owner:
         print({key: value for key, value in rows[0].items() if value and key not in ("id", "address")}, flush=True)
         return rows[0]
 
+    def skip_wait_of(self, host):
+        if not IS_LONG:
+            (self.first.directory / f"hour-{host}").touch()
+
     def wait_for_return(self, host):
+        self.skip_wait_of(host)
         self.wait_for_status(host, lambda row: not is_outside(row))
         self.wait_for_members(5)
 
@@ -166,6 +182,7 @@ def break_the_workers(owner, machine):
         owner.wait_for_members(4)
 
     with owner.stretch("It waits outside, and fails its check"):
+        owner.skip_wait_of("node4")
         owner.wait_for_status("node4", lambda row: row["state"] == "refused")
     assert owner.stretches[-1].n_restarts == 0
 
@@ -181,6 +198,7 @@ def test_run_finishes_although_four_machines_are_unwell_in_turn(launcher, tmp_pa
     with build_lab(["20mbit"] * 5) as lab:
         machines = [machine_on(lab, node, node) for node in lab.nodes]
         first, gamer, _, overclocked, half_edited = machines
+        first.patch_command(ADJUSTABLE_CLOCK)
         watcher = machine_on(lab, "node0", "status")
 
         with stopping(*machines, watcher):

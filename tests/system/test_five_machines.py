@@ -71,17 +71,18 @@ def record_step(*_):
         record_bytes(os.getpid())
         time.sleep(0.4)
 
-def start_recording(event, arguments):
-    if event == "import" and arguments[0] == "decent.run.start" and "LOCAL_RANK" in os.environ:
-        from torch.optim.optimizer import register_optimizer_step_post_hook
-        register_optimizer_step_post_hook(record_step)
-        record_evaluations()
+def start_recording():
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+    register_optimizer_step_post_hook(record_step)
+    record_evaluations()
 
-    spare_gets_its_rank = event == "os.putenv" and arguments[0] == b"RANK"
-    if spare_gets_its_rank and not has_note("has_trained"):
+def record_first_start():
+    if not has_note("has_trained"):
         record_bytes(0)
 
-sys.addaudithook(start_recording)
+if "LOCAL_RANK" in os.environ:
+    before_import("decent.run.start", start_recording)
+    when_worker_starts(record_first_start)
 """
 
 

@@ -12,11 +12,13 @@ import pytest
 
 from scripts.lab.network import build_lab
 from tests.support.launcher import ROOT
+from tests.support.long_form import IS_LONG
 from tests.support.machines import ENDLESS, JOIN, Machine, stopping
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow, pytest.mark.fault, pytest.mark.timeout(1200)]
 
 FIRST_ADDRESS = "10.88.0.11"
+RETRY_SOONER = "from scripts.common import join_workers; join_workers.MEMORY_RETRY_S = 10"
 
 
 @contextmanager
@@ -25,6 +27,10 @@ def training(launcher, tmp_path, n_machines, settings=""):
     with build_lab(["unlimited"] * n_machines) as lab:
         enter = {node: partial(lab.command, node=node, cwd=tmp_path / node) for node in lab.nodes}
         with stopping(*(Machine(launcher, tmp_path / node, enter[node]) for node in lab.nodes)) as machines:
+            if not IS_LONG:
+                for machine in machines:
+                    machine.patch_command(RETRY_SOONER)
+
             first, *others = machines
             for machine in others:
                 machine.allow_mishaps()
