@@ -6,4 +6,4 @@
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/cuda_environment.sh
-exec python -m pytest -m rehearsal --tb=short tests/slurm/test_rehearsal.py "$@"
+run_pytest -m rehearsal --tb=short tests/slurm/test_rehearsal.py "$@"
