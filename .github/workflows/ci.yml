@@ -60,3 +60,28 @@ jobs:
 
       - name: Test join and the launcher
         run: bash scripts/test.sh tests/system/test_{join,launch,local_workers,ports,restarts}.py tests/training/test_launcher.py
+
+  long-suites:
+    if: github.event_name == 'schedule'
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    env:
+      PIP_NO_CACHE_DIR: "1"
+    strategy:
+      fail-fast: false
+      matrix:
+        command:
+          # The checkpoints of the shipped configurations would not fit on a runner's disk.
+          - bash scripts/test_cuda.sh --ignore tests/null_gpu/test_configurations.py
+          # This skips the tests that need root, or torch's CPU build.
+          - bash scripts/test.sh -m slow
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+
+      - name: Install and test
+        run: ${{ matrix.command }}
