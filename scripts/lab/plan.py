@@ -185,15 +185,22 @@ class Study(Section):
         else:
             row["loss (sd)" if len(self.seeds) > 1 else "loss"] = f"{arm_losses[0]:.3f}"
 
+        differences = self.differences(arm, losses)
+        if not differences:
+            return {**row, "difference": "reference"}
+
+        interval = f" ± {_confidence_half_width(differences):.3f}" if has_statistics else ""
+        return {**row, "difference": f"{mean(differences):+.3f}{interval}"}
+
+    def differences(self, arm: Arm, losses: dict[str, list[float]]) -> list[float]:
+        """Return a variant's loss minus that of its reference for each seed, or nothing if it is a reference itself."""
         default_reference = self.arms[0].name
         is_reference = arm.name == default_reference or any(other.against == arm.name for other in self.arms)
         if is_reference:
-            return {**row, "difference": "reference"}
+            return []
 
         reference_losses = losses[arm.against or default_reference]
-        differences = [loss - reference for loss, reference in zip(arm_losses, reference_losses, strict=True)]
-        interval = f" ± {_confidence_half_width(differences):.3f}" if has_statistics else ""
-        return {**row, "difference": f"{mean(differences):+.3f}{interval}"}
+        return [loss - reference for loss, reference in zip(losses[arm.name], reference_losses, strict=True)]
 
 
 class Plan(Section):
@@ -202,6 +209,8 @@ class Plan(Section):
     config: str  # path of the base configuration of all runs, relative to the plan
     studies: dict[str, Study] = Field(default_factory=dict)
     paced_races: dict[str, PacedRace] = Field(default_factory=dict)
+    # Path of another plan, relative to this one. A race's plot also marks the final losses of that plan's paced races.
+    rivals: str | None = None
     # Tables that show several studies side by side. Each maps the names of its studies to their column headings.
     summaries: dict[str, dict[str, str]] = Field(default_factory=dict)
 
