@@ -7,6 +7,7 @@ import shutil
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from matplotlib.figure import Figure
 
 from config import load_config
 from scripts import experiments
@@ -226,6 +227,37 @@ def test_present_and_earlier_report_commands_leave_the_pages_as_they_are(tmp_pat
     for arguments in sorted(reports):
         assert experiments.main(arguments.split()) == 0, arguments
         assert read_pages(tmp_path) == read_pages(ROOT), arguments
+
+
+def report_and_draw(directory, monkeypatch, *, plan, study):
+    """Return the figure of a shipped study."""
+    for name in ("config", "docs"):
+        shutil.copytree(ROOT / name, directory / name)
+    drawn = []
+    monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
+
+    path = directory / f"docs/results/{plan}.toml"
+    experiments.run_plan(path, only=[study], page=path.with_suffix(".md"))
+    return drawn[0]
+
+
+def test_plot_of_the_gap_has_the_tables_differences_on_a_log_scale(tmp_path, monkeypatch):
+    _, gap_ax = report_and_draw(tmp_path, monkeypatch, plan="adamw", study="shipped").axes
+    page = (ROOT / "docs/results/paper-loss.md").read_text(encoding="utf-8")
+    differences = re.findall(r"^\| gossip, \S+ steps .* (\S+) ±", page, re.MULTILINE)
+
+    assert gap_ax.get_yscale() == "log"
+    assert [f"{gap:+.3f}" for gap in gap_ax.lines[0].get_ydata()] == differences
+
+
+def test_plot_of_the_race_ends_at_the_readmes_losses_also_for_the_rivals(tmp_path, monkeypatch):
+    [ax] = report_and_draw(tmp_path, monkeypatch, plan="race", study="race").axes
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    names, _, losses = readme[readme.index("| DDP, unlimited link") :].splitlines()[:3]
+    table = dict(zip(names.strip("| ").split(" | "), re.findall(r"[\d.]+", losses), strict=True))
+    del table["DDP with PowerSGD"]
+
+    assert sorted(f"{line.get_ydata()[-1]:.2f}" for line in ax.lines) == sorted(table.values())
 
 
 def test_largest_rise_is_measured_from_the_lowest_earlier_loss():
