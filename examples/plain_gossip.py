@@ -9,6 +9,8 @@ Every worker i has its own parameters x_i. In step t, with the topology's mixing
     x_i  <- x_i + update(g_i)        the optimizer, whose state stays local
     start sending the new x_i        exchange()
 
+So the gradient is computed before mixing, and applied to the mixed parameters.
+
 DDP can send a gradient only once it is computed, and needs the result for the same step. Parameters are known a step
 earlier, so they have a whole forward and backward pass to arrive. decent.DecentDP computes the same, up to rounding.
 """
@@ -42,7 +44,7 @@ class PlainGossip(nn.Module):
         return self.module(*inputs)
 
     def exchange(self) -> None:
-        """Start sending the parameters to this step's peers, and receiving theirs. Return at once."""
+        """Start sending the parameters to a few peers, and receiving theirs for the next mix(). Return at once."""
         self.step += 1
         w = self.topology.matrix(self.step)
         i = dist.get_rank()
@@ -75,7 +77,8 @@ def main() -> None:
     torch.manual_seed(rank)  # Each worker draws its own batches.
 
     mlp = nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, 1))
-    model = PlainGossip(mlp, build_topology("exp", world_size, local_world_size=1))
+    topology = build_topology("exp", world_size, local_world_size=1)  # one peer per step, 1, 2, 4, ... ranks away
+    model = PlainGossip(mlp, topology)
     optimizer = AccumAdamW(model.parameters(), lr=1e-2, accum_steps=2, compile=False)
 
     for _ in range(N_STEPS):
