@@ -21,7 +21,9 @@ These train desktops-llama.toml on two nodes, with links of 20 Mbit/s and a slee
     outage   its link is down for three minutes, and it returns
     end      from the last step until both commands have ended
 
-Such a run takes 10 to 16 minutes, and 10 GB each of memory and of disk. Streaming needs twice the gigabytes.
+The join and the outage happen early in a run of the configuration's full length, because the length decides whether a
+returning machine is sent the model. The end is that of a second, short run. Together they take an estimated 20 to 30
+minutes, and 10 GB each of memory and of disk. Streaming needs twice the gigabytes.
 """
 
 import argparse
@@ -31,8 +33,8 @@ import shutil
 import subprocess
 import sys
 import time
-from collections.abc import Callable, Iterable, Sequence
-from contextlib import ExitStack, closing
+from collections.abc import Callable, Generator, Iterable, Sequence
+from contextlib import ExitStack, closing, contextmanager
 from itertools import pairwise
 from pathlib import Path
 from statistics import median
@@ -67,12 +69,12 @@ REAL_ARGUMENTS = (
     str(ROOT / "config/desktops-llama.toml"),
     "train.context_length=8",
     "train.amp=false",
-    "train.n_steps=64",
     "train.lr_schedule.name=constant",
     "train.lr_schedule.warmup_steps=2",
     "log.run_name=run",
 )
 _OUTAGE_S = 180
+_SHORT_RUN_STEPS = 64  # enough for the second node to join before the end
 
 EVENTS = ("join", "kill", "cut")
 _SURVIVORS = (0, 1)
@@ -177,6 +179,20 @@ def measure(system: System, *, keep: Path | None = None) -> dict[str, float]:
     Args:
         keep: a new directory to work in, which keeps the logs.
     """
+    if not system.has_real_size:
+        with _open_nodes(system, keep) as nodes:
+            return _play_four_nodes(nodes)
+
+    with _open_nodes(system, keep) as nodes:
+        pauses_s = _play_two_nodes(nodes)
+    with _open_nodes(system, keep / "end" if keep else None) as nodes:
+        pauses_s["end"] = _play_end(nodes)
+    return pauses_s
+
+
+@contextmanager
+def _open_nodes(system: System, keep: Path | None) -> Generator["_Nodes"]:
+    """Yield the idle nodes of a new lab. Commands that still run after the block are killed."""
     with ExitStack() as stack:
         temporary = Path(stack.enter_context(TemporaryDirectory()))  # Sockets go here, and their paths must be short.
         directory = (keep or temporary / "run").resolve()
@@ -185,8 +201,7 @@ def measure(system: System, *, keep: Path | None = None) -> dict[str, float]:
 
         rates = [REAL_RATE] * 2 if system.has_real_size else [RATE] * 4
         lab = stack.enter_context(build_lab(rates, ROUND_TRIP_MS, rootless=os.geteuid() != 0))
-        nodes = stack.enter_context(closing(_Nodes(lab, system, directory, temporary)))
-        return _play_two_nodes(nodes) if system.has_real_size else _play_four_nodes(nodes)
+        yield stack.enter_context(closing(_Nodes(lab, system, directory, temporary)))
 
 
 def _play_four_nodes(nodes: "_Nodes") -> dict[str, float]:
@@ -213,9 +228,18 @@ def _play_two_nodes(nodes: "_Nodes") -> dict[str, float]:
         act(1)
         nodes.wait_until_settled(time.time())
         pauses_s[event] = sum_restarts(nodes.read_steps(0), since_s)
+    return pauses_s
+
+
+def _play_end(nodes: "_Nodes") -> float:
+    """Return the seconds from the last step of a short run on two nodes until both commands have ended."""
+    nodes.start(0, f"train.n_steps={_SHORT_RUN_STEPS}")
+    nodes.wait_until_settled(since_s=0)
+    nodes.start(1)
+    nodes.wait_until_settled(since_s=0)
 
     nodes.wait_until_finished()
-    return pauses_s | {"end": time.time() - nodes.read_steps(0)[-1].end_s}
+    return time.time() - nodes.read_steps(0)[-1].end_s
 
 
 def sum_pauses(steps: Sequence[Step], since_s: float) -> float:
@@ -252,8 +276,8 @@ class _Nodes:
         if system.has_real_size:
             self._environment |= {REAL_SIZE_VARIABLE: "1", "THP_MEM_ALLOC_ENABLE": "1"}  # Huge pages save page faults.
 
-    def start(self, node: int) -> None:
-        arguments = self._system.command(node)
+    def start(self, node: int, *overrides: str) -> None:
+        arguments = [*self._system.command(node), *overrides]
         command = self._lab.command(*arguments, node=f"node{node}", cwd=self._directory)
         with open(self._output_of(node), "a") as output:
             self._running[node] = subprocess.Popen(
