@@ -49,6 +49,7 @@ def test_lab_in_a_user_namespace_limits_its_links():
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(1500)
 def test_gossip_and_streaming_beat_ddp_in_the_same_time(tmp_path):
     process = start_demo(tmp_path)
     output, errors = process.communicate(timeout=1200)  # Busy cores slow it down up to four times.
