@@ -46,10 +46,14 @@ class Machine:
             file.write(f"before_import({MODULE_OF_THE_COMMAND!r}, lambda: exec({code!r}, {{}}))\n")
 
     def start(self, command):
-        """Start a shell command, whose process id in its own namespace goes to the file `pid`."""
+        """Start a shell command, whose process id in its own namespace goes to the file `pid`.
+
+        It gets a session of its own, as each of its workers does. Linux may share the cores equally between sessions,
+        and the workers of all machines would then starve the commands.
+        """
         line = self.enter("sh", "-c", f"echo $$ >pid && exec {command}")
         with open(self.directory / "output", "a") as output:
-            options = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            options = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output, "start_new_session": True}
             self.process = subprocess.Popen(line, cwd=self.directory, env=self.env, **options)
 
     def send(self, signal_name):

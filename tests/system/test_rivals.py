@@ -12,7 +12,7 @@ from scripts.lab.rivals.race import PLAN
 from scripts.lab.rivals.settings import NO_AVERAGING, RIVALS
 from tests.support.launcher import ROOT
 
-pytestmark = [pytest.mark.slow, pytest.mark.lab, pytest.mark.timeout(1200), pytest.mark.xdist_group("rivals")]
+pytestmark = [pytest.mark.slow, pytest.mark.lab, pytest.mark.timeout(1200)]
 
 RIVALS_SH = ("bash", ROOT / "scripts/rivals.sh")
 
