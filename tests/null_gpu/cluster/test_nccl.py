@@ -27,7 +27,7 @@ def assert_close(found, expected):
 
 @BOTH_ARMS
 def test_arm_gives_the_parameters_of_cpus_through_a_stop_and_a_resume(cluster_launcher, tmp_path, config, backend):
-    stop = at_call(2, f"{backend}.mix", send_signal(signal.SIGUSR1), when=is_rank(2))
+    stop = at_call(4, f"{backend}.mix", send_signal(signal.SIGUSR1), when=is_rank(2))
     launch(cluster_launcher, tmp_path, config, first=stop, **TWO_BY_TWO)
     assert 3 < steps_saved(tmp_path)[-1] < N_STEPS  # after an evaluation
 
