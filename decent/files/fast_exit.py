@@ -21,4 +21,4 @@ def _freeze_unless_writing() -> None:
     open_files = [item for item in gc.get_objects() if type(item) is io.FileIO and not item.closed]
     is_writing = any(file.writable() and file.fileno() not in _STANDARD_STREAMS for file in open_files)
     if not is_writing:
-        gc.freeze()
+        gc.freeze()  # Later collections ignore all objects that exist now.
