@@ -31,13 +31,14 @@ class Setup(NamedTuple):
 
 
 # The cluster's configurations give each of 16 GPUs 30 sequences.
+# The Llama comes last, so that it finds the graphs that test_micro_batch.py has meanwhile compiled in another process.
 SETUPS = [
+    Setup("finetune", [T4], "train.compile=true"),
     Setup("decent-gpt2-small", [A100, A100], "train.global_batch_size=60"),
     Setup("gpt2-small", [A100, A100], "train.global_batch_size=60"),
     Setup("islands-gpt2-small", [A100, A100], "train.global_batch_size=60"),
-    Setup("desktops-llama", [RTX_4090, RTX_4060], joins=True),
     Setup("desktops", [RTX_4090, RTX_4060], joins=True),
-    Setup("finetune", [T4], "train.compile=true"),
+    Setup("desktops-llama", [RTX_4090, RTX_4060], joins=True),
 ]
 
 
