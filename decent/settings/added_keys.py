@@ -19,6 +19,7 @@ ADDED_KEYS: dict[str, object] = {
     "train.outer_exempt_small": True,
     "train.patience": None,
     "train.share_gpus": False,
+    "train.step_scale": 1.0,
     "train.topology_node_size": None,
 }
 

@@ -166,7 +166,7 @@ def test_slow_rise_is_reported_once_and_all_advice_leads_back(launcher, tmp_path
 
 
 def test_resume_neither_forgets_nor_repeats_a_slow_rise(launcher, tmp_path):
-    keys = (*PLATEAU, "log.keep_checkpoints=99")
+    keys = (*PLATEAU, "log.keep_checkpoints=99", "train.step_scale=1.2")  # An unchanged factor excuses no rise.
     whole = launcher.run(*keys, "log.run_name=run", first=DRIFT, code=0)
 
     for step, n_warnings in ((120, 1), (150, 0)):
@@ -175,7 +175,9 @@ def test_resume_neither_forgets_nor_repeats_a_slow_rise(launcher, tmp_path):
         assert_equal(saved_states(resumed), saved_states(whole))
 
 
-@pytest.mark.parametrize("change", ["log.eval_steps=1", "data_dir={other}", "train.lr_schedule.lr=0.02"])
+@pytest.mark.parametrize(
+    "change", ["log.eval_steps=1", "data_dir={other}", "train.lr_schedule.lr=0.02", "train.step_scale=2"]
+)
 def test_higher_losses_after_a_change_raise_no_alarm(launcher, tmp_path, change):
     (other := tmp_path / "other").mkdir()
     for name in ("train.bin", "val.bin"):
