@@ -18,15 +18,15 @@ from decent.run.progress import log_setting
 from decent.run.reporting.run_log import RunLog
 
 
-def auto_step_scale(batch_sizes: Sequence[float], n_fragments: int) -> float:
+def auto_step_scale(batch_sizes: Sequence[float], n_fragments: int, *, streams: bool) -> float:
     """Return the factor on Muon's update for workers, or islands, with these batch sizes."""
     # Kish's effective sample size is n for equal batches, and little more than 1 if one batch dominates.
     n_workers = sum(batch_sizes) ** 2 / sum(size**2 for size in batch_sizes)
 
-    # With more fragments, longer steps also let the workers drift further apart.
+    # With more fragments, longer steps let the workers drift apart. Streaming averages all of them, and so bears more.
     if n_fragments <= 4:
         limit = 2.0
-    elif n_fragments <= 15:
+    elif n_fragments <= (15 if streams else 5):
         limit = 1.41
     else:
         limit = 1.0
@@ -87,7 +87,7 @@ class StepScale:
         weights = [float(weight) for weight in model.weights]  # A checkpoint cannot hold numpy's scalars.
         size = model.island_size
         island_weights = [sum(weights[first : first + size]) for first in range(0, len(weights), size)]
-        return auto_step_scale(island_weights, n_fragments)
+        return auto_step_scale(island_weights, n_fragments, streams=train.backend_facts.streams)
 
     def _scales(self, group: dict[str, Any]) -> bool:
         """Return whether the factor applies to a group. A longer step raised the loss for the token embedding."""

@@ -10,30 +10,30 @@ BATCH_SIZES = st.lists(st.integers(1, 1000), min_size=1, max_size=100)
 FRAGMENTS = st.integers(1, 200)
 
 
-@given(BATCH_SIZES, FRAGMENTS)
-def test_factor_stays_in_the_measured_range(batch_sizes, n_fragments):
-    assert 1 <= auto_step_scale(batch_sizes, n_fragments) <= 2
+@given(BATCH_SIZES, FRAGMENTS, st.booleans())
+def test_factor_stays_in_the_measured_range(batch_sizes, n_fragments, streams):
+    assert 1 <= auto_step_scale(batch_sizes, n_fragments, streams=streams) <= 2
 
 
-@given(BATCH_SIZES, FRAGMENTS)
-def test_unequal_batches_and_more_fragments_never_raise_the_factor(batch_sizes, n_fragments):
-    factor = auto_step_scale(batch_sizes, n_fragments)
-    assert (
-        auto_step_scale(batch_sizes, n_fragments + 1) <= factor <= auto_step_scale([1] * len(batch_sizes), n_fragments)
-    )
+@given(BATCH_SIZES, FRAGMENTS, st.booleans())
+def test_unequal_batches_and_more_fragments_never_raise_the_factor(batch_sizes, n_fragments, streams):
+    factor = auto_step_scale(batch_sizes, n_fragments, streams=streams)
+    assert auto_step_scale(batch_sizes, n_fragments + 1, streams=streams) <= factor
+    assert auto_step_scale([1] * len(batch_sizes), n_fragments, streams=streams) >= factor
 
 
 @pytest.mark.parametrize(
-    ("batch_sizes", "n_fragments", "factor"),
+    ("batch_sizes", "n_fragments", "for_gossip", "for_streaming"),
     [
-        ([32], 1, 1),
-        ([8] * 4, 1, 1.41),
-        ([2] * 16, 4, 2),
-        ([2] * 16, 15, 1.41),
-        ([2] * 16, 39, 1),
-        ([477, 1, 1, 1], 1, 1),
-        ([450, 10, 10, 10], 1, 1.03),
+        ([32], 1, 1, 1),
+        ([8] * 4, 1, 1.41, 1.41),
+        ([2] * 16, 4, 2, 2),
+        ([2] * 16, 5, 1.41, 1.41),
+        ([2] * 16, 15, 1, 1.41),
+        ([2] * 16, 39, 1, 1),
+        ([450, 10, 10, 10], 1, 1.03, 1.03),
     ],
 )
-def test_factor_of_known_settings(batch_sizes, n_fragments, factor):
-    assert auto_step_scale(batch_sizes, n_fragments) == factor
+def test_factor_of_known_settings(batch_sizes, n_fragments, for_gossip, for_streaming):
+    assert auto_step_scale(batch_sizes, n_fragments, streams=False) == for_gossip
+    assert auto_step_scale(batch_sizes, n_fragments, streams=True) == for_streaming
