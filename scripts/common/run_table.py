@@ -12,6 +12,9 @@ Row = dict[str, str]
 # These settings name the method.
 METHOD = ("train.backend", "train.optim.name")
 
+# Users' scripts find a row by either spelling of its backend.
+_BACKEND_CELLS = {"DDP": "DDP (pytorchddp)", "DiLoCo": "DiLoCo (diloco)"}
+
 # Repetitions of an experiment may differ in these settings. Whether their data is the same is checked separately.
 _SEED_AND_PATHS = ("train.seed", "dataset", "data_dir")
 
@@ -55,7 +58,8 @@ def _make_row(name: str, runs: list[RunFiles], time_column: _TimeColumn) -> Row:
     results = [_results_at(run, step) for run in runs] if common_steps else []
 
     config = runs[0].config
-    method = ", ".join(config[key] for key in METHOD)
+    backend, optimizer = (config[key] for key in METHOD)
+    method = f"{_BACKEND_CELLS.get(backend, backend)}, {optimizer}"
     n_steps = config["train.n_steps"]
     times = [result.time_s / time_column.unit_s for result in results if result.time_s]
 
