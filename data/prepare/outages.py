@@ -4,14 +4,16 @@ import math
 import sys
 import time
 from collections.abc import Callable
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
-from decent.files.terminal import printable
+from decent.files.hub import find_storage_host
+from decent.files.terminal import printable, without_signatures
 
 RETRY_S = 600
 _MAX_PAUSE_S = 15
 _SAME_OUTAGE_S = 90  # Failures that are less far apart get one warning.
 _TEMPORARY_CLIENT_ERRORS = (408, 429)  # A timeout, and the rate limit.
+_REFUSED_LINK_ERRORS = (400, 403, 410)  # Storage hosts answer so to a signed link that they do not accept.
 
 ADVICE_IF_GATED = "request access on the dataset's page, and run `hf auth login`"
 ADVICE_WITHOUT_HUB = (
@@ -20,29 +22,47 @@ ADVICE_WITHOUT_HUB = (
 )
 
 _Result = TypeVar("_Result")
-_last_failure_s = -math.inf
+_last_failure_s: dict[str | None, float] = {}  # by storage host, or None for the Hub itself
 
 
 class HubError(Exception):
     """A request has failed for good. This is no ValueError or OSError, which libraries take for a bad file."""
 
     def __init__(self, reason: str, advice: str) -> None:
-        super().__init__(reason)
+        super().__init__(without_signatures(reason))
         self.advice = advice
 
 
-def warn_once(reason: str) -> None:
-    """Print a warning about a failed request, unless this outage has had one."""
-    global _last_failure_s
+class Outage(NamedTuple):
+    """The cause of a failed request that is worth repeating."""
 
-    if time.monotonic() - _last_failure_s > _SAME_OUTAGE_S:
-        warning = f"warning: the Hub is unavailable ({reason}); retrying for up to {RETRY_S / 60:.0f} minutes"
-        print(printable(warning), file=sys.stderr)
-    _last_failure_s = time.monotonic()
+    reason: str
+    storage_host: str | None  # The Hub redirects each download to a signed link on such a host.
+
+    def describe(self) -> str:
+        if self.storage_host is None:
+            return f"the Hub is unavailable ({self.reason})"
+        return f"the Hub's storage host {self.storage_host} is unavailable ({self.reason}): a firewall may block it"
+
+    def as_error(self) -> HubError:
+        if self.storage_host is None:
+            return HubError(self.reason, "when the Hub is available again, run the same command to resume")
+        advice = f"let the firewall or proxy allow {self.storage_host} too, and run the same command to resume"
+        return HubError(self.reason, advice)
+
+
+def warn_once(outage: Outage) -> None:
+    """Print a warning about a failed request, unless this outage has had one."""
+    now_s = time.monotonic()
+    if now_s - _last_failure_s.get(outage.storage_host, -math.inf) > _SAME_OUTAGE_S:
+        print(
+            printable(f"warning: {outage.describe()}; retrying for up to {RETRY_S / 60:.0f} minutes"), file=sys.stderr
+        )
+    _last_failure_s[outage.storage_host] = now_s
 
 
 # A worker process replaces this with a message to its parent, which warns once for all workers.
-report_retry: Callable[[str], None] = warn_once
+report_retry: Callable[[Outage], None] = warn_once
 
 
 def with_retries(request: Callable[[], _Result], *, is_first_contact: bool = False) -> _Result:
@@ -61,23 +81,35 @@ def with_retries(request: Callable[[], _Result], *, is_first_contact: bool = Fal
             failure = _find_http_error(error)
             if failure is None:
                 raise
-
-            status = _status_of(failure)
-            reason = f"HTTP status {status}" if status else str(failure) or type(failure).__name__
-            if status is None and is_first_contact:
-                raise HubError(reason, ADVICE_WITHOUT_HUB) from None
-
-            is_temporary = status is None or status >= 500 or status in _TEMPORARY_CLIENT_ERRORS
-            if not is_temporary:
-                raise HubError(str(failure), _advise_on_refusal(failure)) from None
+            outage = _as_outage(failure, is_first_contact=is_first_contact)
 
         deadline_s = min(deadline_s, time.monotonic() + RETRY_S)
         if time.monotonic() >= deadline_s:
-            raise HubError(reason, "when the Hub is available again, run the same command to resume")
+            raise outage.as_error()
 
-        report_retry(reason)
+        report_retry(outage)
         time.sleep(min(pause_s, _MAX_PAUSE_S))
         pause_s *= 2
+
+
+def _as_outage(failure: Exception, *, is_first_contact: bool) -> Outage:
+    """Return the outage that a failed request shows. Raise a HubError if repeating the request cannot help."""
+    from huggingface_hub.errors import RepositoryNotFoundError
+
+    status = _status_of(failure)
+    reason = f"HTTP status {status}" if status else without_signatures(str(failure)) or type(failure).__name__
+    storage_host = find_storage_host(failure)
+    if status is None and is_first_contact and storage_host is None:
+        raise HubError(reason, ADVICE_WITHOUT_HUB) from None
+
+    # Each try asks the Hub for a new link. A mirror may redirect to the Hub itself, whose refusal is about the login.
+    concerns_login = isinstance(failure, RepositoryNotFoundError)  # This includes a gated dataset.
+    is_refused_link = storage_host is not None and status in _REFUSED_LINK_ERRORS and not concerns_login
+
+    is_temporary = status is None or status >= 500 or status in _TEMPORARY_CLIENT_ERRORS or is_refused_link
+    if not is_temporary:
+        raise HubError(str(failure), _advise_on_refusal(failure)) from None
+    return Outage(reason, storage_host)
 
 
 def _find_http_error(error: BaseException | None) -> Exception | None:

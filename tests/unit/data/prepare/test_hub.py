@@ -1,10 +1,12 @@
 """Datasets from a stand-in for the Hugging Face Hub: their documents, traffic, progress, cache and outages."""
 
+import gc
 import gzip
 import json
 import os
 import random
 import shutil
+import socket
 import subprocess
 import sys
 import tracemalloc
@@ -21,7 +23,7 @@ from data.openwebtext import prepare as openwebtext
 from data.prepare import hub_files, hub_shards, outages
 from data.prepare.sources import hub_dataset
 from data.tokenizer import gpt2_merges
-from tests.support.hub_server import COMMIT, CUT, Fault, serve_hub
+from tests.support.hub_server import COMMIT, CUT, SIGNATURE, STALL, Fault, serve_hub
 from tests.support.launcher import ROOT
 from tests.unit.data.commands import run_main, run_script
 
@@ -61,13 +63,17 @@ def hub(tmp_path, monkeypatch):
     HfFileSystem.clear_instance_cache()
     hub_files.HubFileSystem.clear_instance_cache()
 
+    # The datasets library has left files open. Collect them while their warnings are still ignored.
+    hub_files.HubFileSystem._last_opened = None
+    gc.collect()
+
 
 @pytest.fixture(autouse=True)
 def pauses_s(monkeypatch):
     """Provide the pauses between retries, which pass on a simulated clock."""
     pauses_s = []
     monkeypatch.setattr(outages, "time", SimpleNamespace(sleep=pauses_s.append, monotonic=lambda: sum(pauses_s)))
-    monkeypatch.setattr(outages, "_last_failure_s", float("-inf"))
+    monkeypatch.setattr(outages, "_last_failure_s", {})
     return pauses_s
 
 
@@ -265,6 +271,59 @@ def test_invalid_request_fails_at_once_with_only_its_own_advice(hub, pauses_s, f
     phrases = expected | {"hf auth login", "HF_ENDPOINT", "resume", "check its name"}
     assert {phrase for phrase in phrases if phrase in str(caught.value)} == expected
     assert not pauses_s
+
+
+def test_gated_dataset_needs_the_login_which_the_storage_host_never_sees(hub, monkeypatch):
+    texts = write_files(hub, n_rows=3)
+    hub.token = "hf_test"
+    with pytest.raises(ValueError, match="request access"):
+        load()
+
+    monkeypatch.setattr(constants, "HF_HUB_DISABLE_IMPLICIT_TOKEN", False)
+    monkeypatch.setenv("HF_TOKEN", hub.token)
+    assert documents_of(load()) == texts
+
+
+@pytest.mark.timeout(30)
+@pytest.mark.parametrize("status", [403, STALL])
+def test_refused_or_stalled_link_is_asked_for_again(hub, monkeypatch, status):
+    texts = write_files(hub)
+    corpus = load()
+    monkeypatch.setattr(constants, "HF_HUB_DOWNLOAD_TIMEOUT", 0.5)
+    hub.fault = Fault(status, IN_MID_FILE, n_left=1, is_at_storage=True)
+
+    assert documents_of(corpus) == texts
+    assert hub.fault.n_left == 0
+
+
+@pytest.mark.parametrize("status", [None, 403], ids=["blocked", "refusing"])
+def test_failing_storage_host_is_named_at_once_and_retried(hub, capsys, pauses_s, status):
+    write_files(hub, n_rows=3)
+    with socket.socket() as closed_port:
+        closed_port.bind(("127.0.0.1", 0))
+        if status is None:
+            hub.storage_url = f"http://127.0.0.1:{closed_port.getsockname()[1]}"
+        else:
+            hub.fault = Fault(status, is_at_storage=True)
+        with pytest.raises(ValueError, match="firewall") as caught:
+            documents_of(load())
+
+    [warning] = capsys.readouterr().err.splitlines()
+    assert sum(pauses_s) == 600
+    for message in (warning, str(caught.value)):
+        assert hub.storage_url.removeprefix("http://") in message
+        assert "firewall" in message
+        assert "login" not in message
+
+
+@pytest.mark.parametrize("extension", ["parquet", "jsonl"])
+@pytest.mark.parametrize("status", [401, 404, 416])
+def test_no_message_has_the_signature_of_a_link(hub, tmp_path, extension, status):
+    write_files(hub, extension, n_rows=3)
+    hub.fault = Fault(status, "train-00007", is_at_storage=True)
+    output = run_main("--out", tmp_path / "out", returncode=2)
+    assert "train-00007" in output
+    assert SIGNATURE not in output
 
 
 def test_workers_share_one_warning(hub, tmp_path):
