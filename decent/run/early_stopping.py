@@ -6,11 +6,15 @@ Early stopping needs nothing in a checkpoint: best_model.pth has the best score,
 import math
 from dataclasses import dataclass, field
 
+from torch.amp import GradScaler
+
 from decent.errors import NonFiniteLoss
 from decent.files.atomic import WRITER, flush
 from decent.run.reporting import advice
 from decent.run.reporting.run_log import RunLog
 from decent.run.weights.best_model import Score
+
+MIN_LOSS_SCALE = 2**-14  # float16's smallest normal number. With a lower scale, the loss's own gradient underflows.
 
 
 @dataclass
@@ -33,6 +37,31 @@ class EarlyStopping:
             return False
         n_later = sum(evaluated > self.best.step for evaluated in self.evaluated_steps | {step})
         return n_later >= self.patience
+
+
+class LossScaleWatch:
+    """Fails a float16 run whose gradients stay NaN. The scaler would skip all updates, and halve its scale forever."""
+
+    def __init__(self, log: RunLog, scaler: GradScaler, first_step: int) -> None:
+        self._log = log
+        self._scaler = scaler
+        self._scale = 0.0  # at the last check
+        self._checked_step = first_step
+        self._steady_step = first_step  # of the last check at which the scale had not fallen
+
+    def check(self, step: int) -> None:
+        """Raise NonFiniteLoss if the scale has collapsed, unless train.stop_on_nan is false. This waits for the GPU."""
+        if step == self._checked_step:
+            return
+        scale = self._scaler.get_scale()
+        if scale >= self._scale > 0:
+            self._steady_step = step
+        self._scale = scale
+        self._checked_step = step
+
+        if scale < MIN_LOSS_SCALE and self._log.cfg.train.stop_on_nan:
+            explanation = explain_divergence(self._log, last_step=self._steady_step - 1)
+            raise NonFiniteLoss(f"the gradient is NaN or infinite at every loss scale up to step {step}, {explanation}")
 
 
 def require_finite(log: RunLog, loss: float, step: int) -> None:

@@ -6,6 +6,8 @@ import shutil
 
 import pytest
 
+from decent.join.attempt import Attempt
+from decent.ranks.launch import Notes
 from tests.support.ailments import on_ranks, spoil_gradients
 from tests.support.checkpoints import assert_equal, rewind, run_in, saved_states, steps_saved
 from tests.support.faults import as_source
@@ -17,6 +19,7 @@ from tests.support.samples import FILES, write_corpus
 pytestmark = pytest.mark.extended
 
 RISE = "losses have both risen"
+JOINED_DDP = ("train.backend=pytorchddp", "train.fragments=None", "train.comm_dtype=None")
 
 
 def advised_overrides(screen):
@@ -81,6 +84,42 @@ def test_branch_that_fails_before_its_first_checkpoint_goes_back_to_its_source(l
     assert f"checkpoint={source}/checkpoint/step-000000012" in overrides
 
 
+@pytest.mark.parametrize("backend", ["decentdp", "pytorchddp"])
+def test_float16_run_that_skips_all_updates_fails_and_leads_back(launcher, tmp_path, backend):
+    keys = ("train.amp=float16", f"train.backend={backend}", "train.n_steps=90", "log.eval_interval=20")
+    nans = on_ranks([1], spoil_gradients, steps=range(25, 99))
+    failed = run_in(tmp_path, launcher, *keys, "log.keep_checkpoints=9", n=2, first=nans, code=1)
+    assert "at every loss scale up to step 60" in failed.errors[0].splitlines()[-1]
+
+    [overrides] = advised_overrides(failed.errors[0])
+    assert resumed_step(run_in(tmp_path, launcher, *keys, *overrides, "train.n_steps=21", n=2, code=0).errors[0]) == 20
+
+
+def test_float16_run_that_skips_all_updates_goes_on_if_it_must(launcher):
+    keys = ("train.amp=float16", "train.stop_on_nan=false", "train.n_steps=50", "log.eval_interval=50")
+    launcher.run(*keys, first=on_ranks([0], spoil_gradients, steps=range(99)), code=0)
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize(
+    ("keys", "machines", "is_final"),
+    [((), "ab", True), (JOINED_DDP, "a", True), (JOINED_DDP, "ab", False)],
+    ids=["gossip", "DDP alone", "DDP, where one machine may be at fault"],
+)
+def test_divergence_under_join_is_not_tried_again(launcher, tmp_path, keys, machines, is_final):
+    friends = Friends(launcher, tmp_path, "model.n_embd=16", *keys)
+    nans = on_ranks([0, 1], spoil_gradients, steps=range(3, 99))
+    friends.train(machines, until=30, first=nans, code=1)
+    for machine in machines:
+        assert Attempt(Notes(tmp_path / machine / "notes")).outcome.final_exit_code == is_final
+
+
+@pytest.mark.linux
+def test_divergence_under_join_goes_on_if_it_must(launcher, tmp_path):
+    friends = Friends(launcher, tmp_path, "model.n_embd=16", "train.stop_on_nan=false")
+    friends.train("ab", until=30, first=on_ranks([0, 1], spoil_gradients, steps=range(3, 99)), code=0)
+
+
 @pytest.mark.linux
 def test_advice_under_join_goes_back_before_the_first_skipped_update(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, "model.n_embd=16", "log.checkpoint_interval=4")
@@ -110,6 +149,7 @@ def test_command_join_follows_its_advice_after_a_nan(launcher, tmp_path):
             file.write(NAN_FROM_STEP_13)
         first.start(lead)
         assert first.exit_code() == 1
+        assert first.starts == [1]
 
         (first.directory / "cured").touch()
         overrides = advised_overrides(first.output)[-1]
@@ -119,6 +159,31 @@ def test_command_join_follows_its_advice_after_a_nan(launcher, tmp_path):
 
     assert "Resumed from log/ours/checkpoint/step-000000010" in first.output.partition("log/ours-lower-lr")[2]
     assert friend.steps[0] > 10
+
+
+NAN_ON_DEMAND = """
+def after_step(optimizer, *_, original=after_step):
+    original()
+    if os.path.exists("diverge"):
+        optimizer.param_groups[0]["params"][0].data.fill_(float("nan"))
+"""
+
+
+@pytest.mark.slow
+def test_divergence_ends_the_commands_of_all_machines_at_once(launcher, tmp_path):
+    commands = Commands(launcher)
+    with stopping(Machine(launcher, tmp_path / "first"), Machine(launcher, tmp_path / "friend")) as (first, friend):
+        with open(first.directory / "sitecustomize.py", "a") as file:
+            file.write(NAN_ON_DEMAND)
+        first.start(commands.lead)
+        friend.start(commands.follow)
+        friend.wait_for_training(2)
+
+        (first.directory / "diverge").touch()
+        for machine in (first, friend):
+            assert machine.exit_code(timeout_s=100) == 1
+            assert len(advised_overrides(machine.output.rpartition("Backend: ")[2])) >= 1
+            assert machine.output.count("NaN or infinite on all machines") == 1
 
 
 # --- A slow rise ---
@@ -163,6 +228,12 @@ def test_slow_rise_is_reported_once_and_all_advice_leads_back(launcher, tmp_path
         branch = run_in(tmp_path, launcher, *PLATEAU, *keys, *overrides, "train.n_steps=130", code=0).errors[0]
         assert 100 <= resumed_step(branch) <= 120
         assert RISE not in branch
+
+
+def test_way_back_is_the_last_sound_evaluation_and_not_a_later_checkpoint(launcher):
+    keys = ("log.eval_interval=20", "log.checkpoint_interval=5", "log.keep_checkpoints=99", "train.n_steps=180")
+    screen = launcher.run(*PLATEAU, *keys, first=as_source(drift, 0.01), code=0).errors[0]
+    assert re.findall(r"before the rise are kept.*step-0*(\d+)", screen) == ["100"]
 
 
 def test_resume_neither_forgets_nor_repeats_a_slow_rise(launcher, tmp_path):
