@@ -111,3 +111,11 @@ def test_evaluation_checkpoint_and_resume_all_use_the_weighted_mean(launcher, tm
     resumed = run_in(tmp_path, launcher, *options, "train.shares=[1,1]", "train.n_steps=13", *STILL, n=2, code=0)
     for state in saved_states(resumed):
         torch.testing.assert_close(dict(state["model"]), by_hand)
+
+
+def test_single_worker_resumes_from_the_weighted_mean_of_all_states(launcher, tmp_path):
+    run = run_in(tmp_path, launcher, "train.shares=[5,2,1]", "train.lr_schedule.name=constant", n=3, code=0)
+    a, b, c = (state["model"] for state in saved_states(run))
+
+    [resumed] = saved_states(run_in(tmp_path, launcher, "train.n_steps=13", *STILL, code=0))
+    torch.testing.assert_close(dict(resumed["model"]), {name: (5 * a[name] + 2 * b[name] + c[name]) / 8 for name in a})
