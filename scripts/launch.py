@@ -12,6 +12,8 @@ of the worker that failed first, or else 128 + N after signal N (0 after SIGUSR1
 """
 
 import argparse
+import atexit
+import gc
 import os
 import signal
 import sys
@@ -21,7 +23,6 @@ from typing import TYPE_CHECKING, NoReturn
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
-from decent.files.fast_exit import skip_collection_at_exit
 from decent.files.notebook import is_in_notebook, run_beside_notebook
 
 # Modules that need torch are imported inside the functions, so that --help does not wait for it.
@@ -59,7 +60,11 @@ def main(arguments: list[str]) -> int:
 def _launch(args: argparse.Namespace) -> int:
     from torch.distributed.run import config_from_args
 
+    from decent.ranks.launch import explain_separate_runs
     from decent.ranks.local_agent import run_local_agent
+
+    if warning := explain_separate_runs():
+        print(f"decent launch: warning: {warning}", file=sys.stderr)
 
     os.environ.setdefault("TORCH_ELASTIC_SHUTDOWN_TIMEOUT", str(_SAVE_TIMEOUT_S))
     if args.nproc_per_node > 1:
@@ -160,5 +165,8 @@ def torchrun_options(arguments: list[str]) -> list[str]:
 if __name__ == "__main__":
     if is_in_notebook():
         run_beside_notebook()
-    skip_collection_at_exit()
+
+    # This skips Python's last garbage collections, which take most of a second once torch is imported. They also close
+    # the files that a program has left open, so no process that runs a user's code may skip them.
+    atexit.register(gc.freeze)
     sys.exit(main(sys.argv[1:]))
