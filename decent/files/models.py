@@ -19,7 +19,7 @@ from typing import Any
 
 from decent.files.formats import holds_tensors, load_tensors
 from decent.files.hub import download_model
-from decent.files.paths import require_no_broken_link
+from decent.files.paths import require_no_broken_link, require_no_url
 from decent.files.run_records import read_settings
 
 CONFIG = "config.json"
@@ -40,6 +40,7 @@ def find_model(source: str, *, only: Sequence[str] = ()) -> Path:
     Args:
         only: the names of the files to download. By default, these are the weights and all that describes them.
     """
+    require_no_url(source, "the model")
     path = Path(os.path.expanduser(source))
     require_no_broken_link(path)
     if not path.exists() and _HUB_NAME.fullmatch(source):

@@ -73,7 +73,7 @@ class Evaluator:
         Args:
             recorded_step: the step of the run's own checkpoint, or None if it starts without one.
         """
-        if not self._world.is_writer:
+        if not self._world.keeps_records:
             return
 
         setup = self._log.eval_setup
@@ -113,7 +113,7 @@ class Evaluator:
         require_finite(self._log, val_loss, step)
         self._last_step = step
         self._early_stopping.record(step, val_loss)
-        if self._world.is_writer:
+        if self._world.keeps_records:
             self.best_model.offer(step, val_loss, self._cursor.at(step), scored=self._log.scored)
 
     def _begin_at(self, first_step: int) -> None:

@@ -1,5 +1,9 @@
 """The run in a directory, as far as its files tell without loading a state, and keeping a finished run's model."""
 
+import os
+import re
+import tomllib
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
@@ -7,6 +11,7 @@ from loguru import logger
 
 from decent.errors import first_line
 from decent.files.run_records import read_evaluations, read_settings
+from decent.run import Config
 from decent.run.checkpoint.descent import Descent
 from decent.run.checkpoint.storage import read_newest_index
 from decent.run.directory import holds_a_run, read_descent
@@ -16,6 +21,9 @@ from decent.run.weights import best_model
 from decent.settings.config_file import Table, get_value
 
 MODEL_KEYS = ("train.backend", "train.seed", "init_from")  # Together with its sizes, they identify a model.
+
+_AUTOMATIC_NAME = re.compile(r"\d{8}-\d{6}(-\d+)?|\d+")  # a timestamp, or SLURM's job id
+_MAX_COMPARED_RUNS = 100  # On a mounted bucket, each costs a request.
 
 
 @dataclass(frozen=True)
@@ -58,6 +66,37 @@ def read_saved_run(run_dir: Path) -> SavedRun | None:
         dataset=dataset,
         model={**newest.about["model"], **{key: get_value(settings, key) for key in MODEL_KEYS}},
     )
+
+
+def explain_unfinished_twin(cfg: Config) -> str | None:
+    """Return how to resume an earlier unnamed run with the same settings, if the furthest of them is unfinished.
+
+    A platform restarts a preempted job with the same command, which without a name begins again.
+    """
+    names: list[str] = []
+    with suppress(OSError):
+        names = sorted(filter(_AUTOMATIC_NAME.fullmatch, os.listdir(cfg.log_dir)), reverse=True)
+
+    settings = _without_name(tomllib.loads(cfg.to_toml()))
+    twins: dict[Path, SavedRun] = {}
+    for name in names[:_MAX_COMPARED_RUNS]:
+        run_dir = Path(cfg.log_dir, name)
+        if _without_name(read_settings(run_dir)) == settings and (saved := read_saved_run(run_dir)):
+            twins[run_dir] = saved
+
+    furthest = max(twins, key=lambda run_dir: twins[run_dir].step, default=None)
+    if furthest is None or twins[furthest].step == 0 or twins[furthest].is_finished:
+        return None
+    return (
+        f"{furthest} has the same settings, and is unfinished at step {twins[furthest].step:,}. "
+        f"This run starts anew. To resume that one instead, {advice.same_run(furthest)}"
+    )
+
+
+def _without_name(settings: Table) -> Table:
+    """Return the settings without log.run_name, which a run gets when it is resumed."""
+    log_settings = {key: value for key, value in settings.get("log", {}).items() if key != "run_name"}
+    return {**settings, "log": log_settings}
 
 
 def keep_finished_model(run_dir: Path, *, first_step: int, trains: bool) -> None:

@@ -21,6 +21,7 @@ from loguru import logger
 from config import Config
 from data.folders import IS_INSTALLED
 from decent.errors import PeerError
+from decent.files.paths import require_no_url
 from decent.files.terminal import printable
 from decent.join import admission, adoption, agent
 from decent.join.address import DEFAULT_PORT
@@ -75,7 +76,9 @@ def follow(args: argparse.Namespace) -> None:
 def find_log_dir(args: argparse.Namespace) -> Path:
     """Return this machine's log_dir, whether or not it is the first one."""
     local = join_settings.local_settings(args.config, args.overrides)
-    return Path(join_settings.to_config(join_settings.changed({}, local)).log_dir)
+    log_dir = join_settings.to_config(join_settings.changed({}, local)).log_dir
+    require_no_url(log_dir, "log_dir")
+    return Path(log_dir)
 
 
 def _enter_until_finished(

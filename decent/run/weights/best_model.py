@@ -17,7 +17,7 @@ from torch import Tensor
 
 from decent.backend import Scored
 from decent.errors import first_line
-from decent.files.atomic import MODELS, WRITER, flush, is_disk_full, log_write_errors, new_file
+from decent.files.atomic import MODELS, WRITER, flush, is_disk_full, log_write_errors, new_file, write_with_retries
 from decent.files.free_path import find_free_path
 from decent.ranks.world import World
 from decent.run import Config
@@ -197,8 +197,11 @@ class BestModel:
 
 
 def _save(best: BestModelFile, path: Path) -> None:
-    with WRITE_LOCK, new_file(path) as file:
-        torch.save(best, file)
+    def write() -> None:
+        with WRITE_LOCK, new_file(path) as file:
+            torch.save(best, file)
+
+    write_with_retries(write)
 
 
 def _stem_of_copy(step: int) -> str:

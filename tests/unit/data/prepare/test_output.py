@@ -1,5 +1,6 @@
 """data/prepare/output.py: preparation removes or overwrites only the files that it writes itself."""
 
+import errno
 import json
 import os
 import pickle
@@ -215,3 +216,20 @@ def test_run_does_not_remove_meta_pkl():
     keep_encoding(OwnEncoding(CHARACTERS), Path("run"))
     assert Path("run/meta.pkl").exists()
     assert read_encoding(Path("run")).ids == CHARACTERS
+
+
+@pytest.mark.parametrize("url", ["s3://bucket/data", "gs://bucket"])
+def test_url_as_the_output_is_refused_with_the_advice_to_mount_it(tmp_path, url):
+    (tmp_path / "a.txt").write_text("Some text.")
+    assert "mount" in run_main("--input=a.txt", f"--out={url}", cwd=tmp_path, returncode=2)
+    assert list(tmp_path.glob("*:")) == []
+
+
+def test_mount_that_cannot_rename_is_refused_before_tokenizing(tmp_path, monkeypatch):
+    def refuse(*_):
+        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
+
+    (tmp_path / "a.txt").write_text("Some text.")
+    monkeypatch.setattr(os, "replace", refuse)
+    assert "prepare on a local disk" in run_main("--input=a.txt", "--out=out", cwd=tmp_path, returncode=2)
+    assert list(tmp_path.rglob("*.tokens")) == []

@@ -63,3 +63,32 @@ def test_fast_launcher_is_off_by_default_where_it_can_crash(monkeypatch, version
     device.resolve_compile(Config(), World(0, 1, 0, 1, CUDA))
     assert os.environ.get(variable) == expected
     assert imported_config.use_fast_triton_launcher == (expected != "0")
+
+
+@pytest.mark.parametrize(
+    ("files", "n_workers", "users_setting", "expected"),
+    [
+        ({"pod/cpu.max": "350000 100000"}, 1, None, [4]),
+        ({"cpu.max": "800000 100000", "pod/cpu.max": "max 100000"}, 4, None, [2]),
+        ({"cpu/cpu.cfs_quota_us": "50000", "cpu/cpu.cfs_period_us": "100000"}, 1, None, [1]),
+        ({"cpu/cpu.cfs_quota_us": "-1", "cpu/cpu.cfs_period_us": "100000"}, 4, None, []),
+        ({"cpu.max": "200000 100000"}, 1, "environment", []),
+        ({"cpu.max": "200000 100000"}, 1, "code", []),
+    ],
+)
+def test_threads_follow_the_cpu_quota_unless_they_are_set(
+    monkeypatch, tmp_path, files, n_workers, users_setting, expected
+):
+    for name, text in {**files, "own": "0::/pod"}.items():
+        (tmp_path / name).parent.mkdir(exist_ok=True)
+        (tmp_path / name).write_text(f"{text}\n")
+    limits = []
+    monkeypatch.setattr(device, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(device, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(device, "_THREADS_AT_IMPORT", 64)
+    monkeypatch.setattr(os, "environ", {"OMP_NUM_THREADS": "64"} if users_setting == "environment" else {})
+    monkeypatch.setattr(torch, "get_num_threads", lambda: 32 if users_setting == "code" else 64)
+    monkeypatch.setattr(torch, "set_num_threads", limits.append)
+
+    device.limit_threads(n_workers)
+    assert limits == expected

@@ -1,0 +1,59 @@
+"""Text files that grow line by line, such as a run's log and its metrics."""
+
+from collections import deque
+from contextlib import nullcontext, suppress
+from pathlib import Path
+
+from decent.files.atomic import LINES, append_line, log_write_errors, new_file
+
+
+class LineFile:
+    """Appends lines in a background thread, so that training continues while the file system stalls.
+
+    Nodes that seem to have disks of their own may still share a bucket, if their caches hide that for long. All of them
+    then write the same file, and each may find the others' lines in it, or lose its own. So a writer that has twins
+    keeps the file's contents in memory, and restores them whenever the file's size is not what it expects.
+
+    Args:
+        has_twins: whether other nodes write their own version of the file, and nobody else adds to it.
+        logs_errors: False for the log itself.
+    """
+
+    def __init__(self, path: Path, *, has_twins: bool = False, logs_errors: bool = True) -> None:
+        self._path = path
+        self._logs_errors = logs_errors
+        self._pending: deque[str] = deque()
+
+        self._contents: bytearray | None = None
+        if has_twins:
+            with suppress(OSError):
+                self._contents = bytearray(path.read_bytes() if path.exists() else b"")
+
+    def append(self, line: str) -> None:
+        self._pending.append(line)
+        LINES.submit(self._write_pending)
+
+    def _write_pending(self) -> None:
+        """Write all lines that have piled up at once, because each write to a bucket may upload the whole file."""
+        lines = [self._pending.popleft() for _ in range(len(self._pending))]
+        if lines:
+            with log_write_errors(self._path.name) if self._logs_errors else nullcontext():
+                self._write("\n".join(lines))
+
+    def _write(self, text: str) -> None:
+        if self._contents is None:
+            append_line(self._path, text)
+            return
+
+        expected_bytes = len(self._contents)
+        self._contents += f"{text}\n".encode()
+        if self._read_size() == expected_bytes:
+            append_line(self._path, text)
+        if self._read_size() != len(self._contents):
+            with new_file(self._path) as file:
+                file.write(self._contents)
+
+    def _read_size(self) -> int:
+        with suppress(FileNotFoundError):
+            return self._path.stat().st_size
+        return 0

@@ -1,0 +1,85 @@
+"""Finding the nodes that reach rank 0's log_dir through a mount of their own, as with one bucket.
+
+Such mounts have no exclusive mkdir, so each looks like a disk of its own. For checkpoints that is even right, because a
+node may not see the files of the others for minutes. But the log, the metrics and the best model need a single writer:
+rclone deletes an object that changes while it verifies its own upload.
+
+A mount uploads a file some seconds after it is closed, and remembers every listing. So rank 0 puts a marker into each
+of several new directories, and the other nodes list the next of these every second.
+"""
+
+import os
+import re
+import time
+import uuid
+from contextlib import suppress
+from pathlib import Path
+
+from decent.files.atomic import make_directory
+from decent.files.received import child
+from decent.ranks.world import World
+
+MOUNTS = Path("/proc/self/mounts")
+N_LOOKS = 12  # rclone uploads after 5 s by default.
+_MARKER = "marker"
+
+
+def is_on_fuse(path: Path) -> bool:
+    """Return whether a path is on a file system in user space, which all mounts of buckets are."""
+    types_by_mount_point: dict[Path, str] = {}
+    with suppress(OSError):
+        for line in os.fsdecode(MOUNTS.read_bytes()).splitlines():
+            _, escaped, file_system, *_ = line.split(" ")
+            mount_point = re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), escaped)
+            types_by_mount_point[Path(mount_point)] = file_system
+
+    path = path.resolve()
+    types = (types_by_mount_point[parent] for parent in (path, *path.parents) if parent in types_by_mount_point)
+    return next(types, "").partition(".")[0] == "fuse"
+
+
+def shares_first_bucket(world: World, log_dir: Path) -> bool:
+    """Return whether this rank writes to rank 0's log_dir through another mount. A collective that leaves nothing."""
+    if not world.has_other_disks:
+        return False
+
+    may_share = world.is_writer and is_on_fuse(log_dir)
+    first_may_share, *others_may_share = world.all_gather(may_share)
+    if not first_may_share or not any(others_may_share):
+        return False
+
+    existed = log_dir.exists()
+    probe = child(log_dir, f".{world.first(uuid.uuid4().hex)}")
+    directories = [probe / str(number) for number in range(N_LOOKS)]
+    if world.rank == 0:
+        _leave_markers(directories)
+    world.barrier()
+
+    sees_marker = may_share and world.rank != 0 and _wait_for_marker(directories)
+    world.barrier()
+
+    if may_share:
+        for directory in directories:
+            with suppress(OSError):
+                (directory / _MARKER).unlink(missing_ok=True)
+        for directory in [*directories, probe] if existed else [*directories, probe, log_dir]:
+            with suppress(OSError):
+                directory.rmdir()
+    return sees_marker
+
+
+def _leave_markers(directories: list[Path]) -> None:
+    with suppress(OSError):  # Creating the run directory will report the error.
+        for directory in directories:
+            make_directory(directory)
+            (directory / _MARKER).write_text("rank 0")
+
+
+def _wait_for_marker(directories: list[Path]) -> bool:
+    for directory in directories:
+        with suppress(OSError):
+            make_directory(directory)
+            if os.listdir(directory):
+                return True
+        time.sleep(1)
+    return False

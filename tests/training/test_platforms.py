@@ -1,0 +1,72 @@
+"""Launchers other than torchrun, and platforms that restart a job with the same command."""
+
+import json
+import signal
+
+import pytest
+
+from tests.support.checkpoints import SAVING, rewind, run_in
+from tests.support.faults import at_call, send_signal
+from tests.support.launcher import timeless
+
+WITHOUT_NODE_SIZE = "import os; del os.environ['LOCAL_WORLD_SIZE']\n"
+AS_EARLIER_VERSIONS = "import os; os.environ['LOCAL_WORLD_SIZE'] = '1'\n"
+
+
+@pytest.mark.parametrize(
+    ("variable", "value", "warns"), [("PET_NNODES", "2", True), ("PALS_RANKID", "3", True), ("PET_NNODES", "1", False)]
+)
+def test_plain_python_in_one_of_several_pods_warns_and_trains(launcher, variable, value, warns):
+    screen = launcher.run("train.n_steps=3", env={variable: value}, code=0).errors[0]
+    assert any(variable in line and "torchrun" in line for line in screen.splitlines()) == warns
+
+
+def test_workers_of_torchrun_in_several_pods_do_not_warn(launcher):
+    assert "PET_NNODES" not in launcher.run("train.n_steps=3", n=2, nodes=2, env={"PET_NNODES": "2"}, code=0).errors[0]
+
+
+@pytest.mark.parametrize("key", ["train.island_size=node", "train.topology=None"])
+def test_nodes_are_counted_from_the_local_ranks(launcher, key):
+    counted = launcher.run(key, n=4, nodes=2, first=WITHOUT_NODE_SIZE)
+    assert timeless(counted) == timeless(launcher.run(key, n=4, nodes=2))
+    assert "4 workers on 2 nodes" in counted.errors[0]
+
+
+def test_topology_that_does_not_fit_the_counted_nodes_keeps_one_worker_per_node(launcher):
+    run = launcher.run("train.topology=alternating-exp-ring", n=2, first=WITHOUT_NODE_SIZE, code=0)
+    assert "2 workers on 2 nodes" in run.errors[0]
+    assert any("WARNING" in line and "LOCAL_WORLD_SIZE" in line for line in run.log)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("keys", ["train.island_size=node", "train.topology=None train.comm_dtype=int1"])
+def test_run_that_took_every_worker_for_a_node_resumes(launcher, tmp_path, keys):
+    keys = (*SAVING, *keys.split())
+    earlier = launcher.run(*keys, n=4, nodes=2, first=AS_EARLIER_VERSIONS, code=0)
+    assert "4 workers on 4 nodes" in earlier.errors[0]
+
+    resumed = run_in(
+        rewind(earlier, tmp_path, to_step=5), launcher, *keys, n=4, nodes=2, first=WITHOUT_NODE_SIZE, code=0
+    )
+    assert "step-000000005: step 5" in resumed.errors[0]
+    assert resumed.metrics[-1]["val_loss"] == pytest.approx(earlier.metrics[-1]["val_loss"], abs=0.1)
+
+
+@pytest.mark.parametrize("job_ids", [("", ""), ("7", "8")], ids=["timestamps", "SLURM"])
+def test_unnamed_run_names_an_unfinished_one_with_its_settings(launcher, tmp_path, job_ids):
+    def attempt(job_id, *keys, **options):
+        return launcher.run(f"log_dir={tmp_path}", *keys, env={"SLURM_JOB_ID": job_id}, **options).errors[0]
+
+    preemption = at_call(3, "DecentDP.mix", send_signal(signal.SIGTERM))
+    attempt(job_ids[0], first=preemption, code=143)
+    [earlier] = tmp_path.iterdir()
+    assert "unfinished" not in attempt("", "train.seed=1", code=0)
+
+    second = attempt(job_ids[1], first=preemption, code=143)
+    [warning] = [line for line in second.splitlines() if "unfinished" in line]
+    assert "Resumed" not in second
+    assert warning.endswith(f"run the same command with log.run_name={earlier.name}")
+
+    assert "Resumed from" in attempt("", warning.split()[-1], code=0)
+    assert json.loads((earlier / "metrics.jsonl").read_text().splitlines()[-1])["step"] == 12
+    assert "unfinished" not in attempt("", code=0)
