@@ -45,22 +45,22 @@ class LossScaleWatch:
     def __init__(self, log: RunLog, scaler: GradScaler, first_step: int) -> None:
         self._log = log
         self._scaler = scaler
-        self._scale = 0.0  # at the last check
+        self._scale = scaler.get_scale()  # at the last check
         self._checked_step = first_step
-        self._steady_step = first_step  # of the last check at which the scale had not fallen
+        self._last_update = first_step  # a step that has updated the parameters, and may have been the last to do so
 
     def check(self, step: int) -> None:
         """Raise NonFiniteLoss if the scale has collapsed, unless train.stop_on_nan is false. This waits for the GPU."""
-        if step == self._checked_step:
-            return
         scale = self._scaler.get_scale()
-        if scale >= self._scale > 0:
-            self._steady_step = step
+        n_steps = step - self._checked_step
+        n_skipped = round(math.log2(self._scale / scale)) if scale else n_steps  # Each skip halves the scale.
+        if n_skipped < n_steps:
+            self._last_update = step - max(0, n_skipped)
         self._scale = scale
         self._checked_step = step
 
         if scale < MIN_LOSS_SCALE and self._log.cfg.train.stop_on_nan:
-            explanation = explain_divergence(self._log, last_step=self._steady_step - 1)
+            explanation = explain_divergence(self._log, last_step=self._last_update - 1)  # That update may be fatal.
             raise NonFiniteLoss(f"the gradient is NaN or infinite at every loss scale up to step {step}, {explanation}")
 
 

@@ -61,7 +61,7 @@ class Hub(_Server):
     def environment(self, hf_home):
         """Return the environment of a client. As its proxy, this server also gets all requests for other hosts."""
         env = {name: value for name, value in os.environ.items() if not re.match(r"(?i)HF_|\w+_proxy", name)}
-        proxies = {"http_proxy": self.url, "https_proxy": self.url}
+        proxies = {"http_proxy": self.url, "https_proxy": self.url, "no_proxy": "127.0.0.1"}
         return env | proxies | {"HF_HOME": str(hf_home), "HF_ENDPOINT": self.url}
 
     def downloads(self):
