@@ -1,13 +1,15 @@
 """train.step_scale in runs of train.py. test_divergence.py has its effect on the watch for a slow rise."""
 
+import json
 import re
+import shutil
 
 import pytest
 
 from tests.support.ailments import on_ranks, simulate_compute
 from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
 from tests.support.friends import Friends
-from tests.support.samples import FILES
+from tests.support.samples import FILES, write_corpus
 
 AUTO = ("train.optim.name=muon", "train.step_scale=auto")
 STREAMING = ("train.backend=diloco", "train.streaming=true")
@@ -95,3 +97,13 @@ def test_earlier_loop_says_that_it_cannot_scale(launcher, commit):
     run = launcher.run(*AUTO, n=2, train_py=FILES / commit / "train.py", code=2)
     assert "train.step_scale = auto" in run.errors[0].splitlines()[-1]
     assert not (run.dir / "checkpoint").exists()
+
+
+def test_stored_run_resumes_to_its_loss(launcher, tmp_path):
+    write_corpus(tmp_path / "data")
+    run_dir = shutil.copytree(FILES / "b7a09e4f/run", tmp_path / "log/run")
+    expected = json.loads((run_dir / "metrics.jsonl").read_text().splitlines()[-1])
+
+    run = run_in(tmp_path / "log", launcher, f"data_dir={tmp_path}/data", config=run_dir / "config.toml", n=2, code=0)
+    assert "step-000000006: step 6" in run.errors[0]
+    assert run.metrics[-1]["val_loss"] == pytest.approx(expected["val_loss"], rel=1e-4)
