@@ -55,9 +55,8 @@ def warn_once(outage: Outage) -> None:
     """Print a warning about a failed request, unless this outage has had one."""
     now_s = time.monotonic()
     if now_s - _last_failure_s.get(outage.storage_host, -math.inf) > _SAME_OUTAGE_S:
-        print(
-            printable(f"warning: {outage.describe()}; retrying for up to {RETRY_S / 60:.0f} minutes"), file=sys.stderr
-        )
+        warning = f"warning: {outage.describe()}; retrying for up to {RETRY_S / 60:.0f} minutes"
+        print(printable(warning), file=sys.stderr)
     _last_failure_s[outage.storage_host] = now_s
 
 

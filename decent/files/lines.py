@@ -11,21 +11,21 @@ class LineFile:
     """Appends lines in a background thread, so that training continues while the file system stalls.
 
     Nodes that seem to have disks of their own may still share a bucket, if their caches hide that for long. All of them
-    then write the same file, and each may find the others' lines in it, or lose its own. So a writer that has twins
+    then write the same file, and each may find the others' lines in it, or lose its own. So each of these writers
     keeps the file's contents in memory, and restores them whenever the file's size is not what it expects.
 
     Args:
-        has_twins: whether other nodes write their own version of the file, and nobody else adds to it.
+        has_other_writers: whether other nodes write their own version of the file, and nobody else adds to it.
         logs_errors: False for the log itself.
     """
 
-    def __init__(self, path: Path, *, has_twins: bool = False, logs_errors: bool = True) -> None:
+    def __init__(self, path: Path, *, has_other_writers: bool = False, logs_errors: bool = True) -> None:
         self._path = path
         self._logs_errors = logs_errors
         self._pending: deque[str] = deque()
 
         self._contents: bytearray | None = None
-        if has_twins:
+        if has_other_writers:
             with suppress(OSError):
                 self._contents = bytearray(path.read_bytes() if path.exists() else b"")
 

@@ -23,7 +23,7 @@ def auto_step_scale(batch_sizes: Sequence[float], n_fragments: int, *, streams: 
     # Kish's effective sample size is n for equal batches, and little more than 1 if one batch dominates.
     n_workers = sum(batch_sizes) ** 2 / sum(size**2 for size in batch_sizes)
 
-    # With more fragments, longer steps let the workers drift apart. Streaming averages all of them, and so bears more.
+    # With many fragments, longer steps let the workers drift apart. Streaming averages all workers, so it drifts less.
     if n_fragments <= 4:
         limit = 2.0
     elif n_fragments <= (15 if streams else 5):

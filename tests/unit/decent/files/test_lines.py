@@ -11,7 +11,7 @@ from decent.files.lines import LineFile
 def test_twins_leave_each_line_once_although_uploads_are_lost(tmp_path_factory, rounds):
     path = tmp_path_factory.mktemp("twins") / "records"
     path.write_text("earlier\n")
-    twins = [LineFile(path, has_twins=True) for _ in range(2)]
+    twins = [LineFile(path, has_other_writers=True) for _ in range(2)]
 
     for number, (order, stale_copy_arrives) in enumerate(rounds):
         if stale_copy_arrives:
