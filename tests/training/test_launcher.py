@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from tests.support import fork_server
-from tests.support.faults import CRASH, at_call, is_rank, on_rank, send_signal, slow_forward
+from tests.support.faults import CRASH, as_source, at_call, is_rank, on_rank, send_signal, slow_forward
 
 
 @pytest.mark.extended
@@ -17,6 +17,24 @@ def test_late_reply_does_not_reach_the_next_run(launcher, monkeypatch):
             launcher.run(first=outlive_timeout, timeout_s=1)
 
     assert launcher.run(first=CRASH).codes == [137]
+
+
+def print_around_another_line():
+    import os
+    import sys
+
+    class Interrupted:
+        def __str__(self):
+            os.write(2, b"another line\n")
+            return "second"
+
+    print("first", Interrupted(), file=sys.stderr)
+
+
+def test_printed_line_is_not_torn_by_another_writer(launcher):
+    """The tests read what their injected code prints, while a background thread may log that it has saved."""
+    run = launcher.run(first=as_source(print_around_another_line) + CRASH)
+    assert run.errors[0].splitlines() == ["another line", "first second"]
 
 
 def test_fault_happens_on_its_rank_only(launcher):
