@@ -70,3 +70,19 @@ def test_unnamed_run_names_an_unfinished_one_with_its_settings(launcher, tmp_pat
     assert "Resumed from" in attempt("", warning.split()[-1], code=0)
     assert json.loads((earlier / "metrics.jsonl").read_text().splitlines()[-1])["step"] == 12
     assert "unfinished" not in attempt("", code=0)
+
+
+def test_slurm_job_learns_whether_an_attempt_has_started_and_saved(launcher, tmp_path):
+    def attempt(name, **options):
+        markers = {
+            f"DECENT_{event.upper()}_MARKER": str(tmp_path / f"{name}.{event}") for event in ("started", "saved")
+        }
+        run = launcher.run(f"log_dir={tmp_path}/log", env={"SLURM_JOB_ID": "7", **markers}, code=0, **options)
+        return run.errors[0], {path.suffix for path in tmp_path.glob(f"{name}.*")}
+
+    screen, markers = attempt("stopped", first=at_call(3, "DecentDP.mix", send_signal(signal.SIGUSR1)))
+    assert markers == {".started", ".saved"}
+    assert "unless SLURM requeues the job" in screen
+
+    assert attempt("finishing")[1] == {".started", ".saved"}
+    assert attempt("idle")[1] == {".started"}

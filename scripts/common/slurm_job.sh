@@ -1,0 +1,148 @@
+#!/usr/bin/env bash
+# The job that the sbatch scripts run: one torchrun with train.py on every node. Its arguments are theirs.
+#
+# It passes SLURM's signals on to the workers, which save and exit, and then decides whether the job requeues itself.
+# Nothing here needs editing for a cluster, so a repair of this file reaches every edited copy of those scripts.
+set -euo pipefail
+
+if [ -z "${SLURM_JOB_ID:-}" ] || [ $# -lt 2 ] || ! command -v "$1" >/dev/null; then
+    echo "usage: sbatch -A PROJECT scripts/[d-]16xA100.sh \$(which torchrun) CONFIG.toml [KEY=VALUE ...]" >&2
+    exit 2
+fi
+torchrun=$(command -v "$1")
+shift
+
+# Sends USR1 to this job's workers on this node, which makes the workers of all nodes save and exit. It finds them by
+# what torchrun gives them, so any wrappers or containers may stand in between.
+signal_workers() {
+    local pid
+    for pid in $(pgrep -f 'python[^ ]* -u '); do
+        grep -qxz "TORCHELASTIC_RUN_ID=$SLURM_JOB_ID" "/proc/$pid/environ" || continue # It is no worker of this job.
+        grep -q '^SigCgt:.*[2367abef]..$' "/proc/$pid/status" || continue # It cannot catch USR1 yet, and would die.
+        kill -USR1 "$pid" || true
+    done
+}
+
+# Repeats the signal in the background until this shell exits, because the workers may still be starting.
+stop_workers() {
+    (while kill -0 $$; do signal_workers; sleep 5; done &) &>/dev/null # The subshell leaves this shell's $! alone.
+}
+
+# Returns the exit code of a child process. A signal during a plain `wait` would end it, and might lose that code.
+wait_for_exit() {
+    while kill -0 "$1" 2>/dev/null; do sleep 0.5 || true; done
+    wait "$1"
+}
+
+# Each node runs this function: one torchrun, which starts one worker per GPU. If SLURM tracks processes by cgroups, its
+# signals to the node reach only this shell. Otherwise they also reach torchrun's wrappers, which must ignore them.
+run_node() {
+    local sigterm_marker=$1 torchrun=$2
+    shift 2
+
+    mark_sigterm() { [ "$SLURM_NODEID" != 0 ] || touch "$sigterm_marker"; }
+    trap stop_workers USR1
+    trap 'mark_sigterm; stop_workers' TERM
+
+    (trap '' USR1 TERM && exec "$torchrun" --node_rank="$SLURM_NODEID" "$@") &
+    wait_for_exit $!
+}
+
+# Tells whether this attempt has completed a checkpoint. The argument is that of should_requeue.
+has_saved() {
+    if [ -e "$DECENT_SAVED_MARKER" ]; then
+        return 0
+    fi
+
+    # Workers in a container may be unable to create any marker. Their exit code 0 must then do as evidence.
+    [ "$1" = 0 ] && [ ! -e "$DECENT_STARTED_MARKER" ]
+}
+
+# Decides whether the job requeues itself. The argument is srun's exit code, or "running" if the workers have not exited.
+# Each requeue needs a new checkpoint or a new preemption, so that a job does not return forever.
+should_requeue() {
+    local outcome=$1
+
+    case $(squeue --noheader --jobs="$job" --format=%T,%r) in
+        *,TimeLimit) # The workers may be killed before they have saved. An earlier checkpoint is progress too.
+            has_saved "$outcome" || return 1
+            return 0
+            ;;
+        RUNNING,*) ;;
+        "") [ "$is_terminated" = no ] || return 1 ;; # SLURM does not answer, so a SIGTERM may mean a cancellation.
+        *) return 1 ;; # The job is canceled, or SLURM requeues it.
+    esac
+
+    # Before version 24.05, a preemption with a grace time only sends SIGTERM to the nodes, and leaves the rest to the job.
+    case $outcome in
+        running) return 1 ;;
+        0) # If the saved step was the last, the job starts once more, saves nothing, and ends.
+            if [ -e "$sigterm_marker" ]; then
+                return 0
+            fi
+            [ "$is_near_limit" = yes ] && has_saved "$outcome"
+            ;;
+        *) # A failure is final, unless a preemption's SIGTERM has reached torchrun, which then fails even after a save.
+            [ -e "$sigterm_marker" ] && [[ $(scontrol show job "$job") == *PreemptTime=[0-9]* ]]
+            ;;
+    esac
+}
+
+# Acts on that decision, at most once: the requeue itself sends this script SIGTERM.
+requeue_if_due() {
+    if should_requeue "$1" && [ "$is_requeued" = no ]; then
+        is_requeued=yes
+        scontrol requeue "$job"
+    fi
+}
+
+# The job id of an array's last task also names the whole array.
+job=$SLURM_JOB_ID
+[ -z "${SLURM_ARRAY_JOB_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
+
+# These files appear on the first node: when SLURM sends the workers SIGTERM, when they start, and when they have saved.
+sigterm_marker=$(mktemp -u)
+export DECENT_STARTED_MARKER=$sigterm_marker.started
+export DECENT_SAVED_MARKER=$sigterm_marker.saved
+trap 'rm -f "$sigterm_marker" "$DECENT_STARTED_MARKER" "$DECENT_SAVED_MARKER"' EXIT
+
+is_near_limit=no
+is_terminated=no # The job is out of time, canceled or preempted, and SIGKILL follows soon.
+is_requeued=no
+trap 'is_near_limit=yes; stop_workers' USR1
+# If scontrol fails in this trap, the script goes on, and tries again once the workers have exited.
+trap 'is_terminated=yes; stop_workers; requeue_if_due running || is_requeued=no' TERM
+
+cd "$SLURM_SUBMIT_DIR" # Even with --chdir, train.py and relative paths are found from here.
+hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
+port=$((20000 + SLURM_JOB_ID % 10000)) # One port per job, below Linux's ephemeral range.
+[ "${SLURM_GPUS_PER_NODE:-}" != 0 ] || unset SLURM_GPUS_PER_NODE # 0 means that --gres is used instead.
+gpus=${SLURM_GPUS_PER_NODE:-$SLURM_GPUS_ON_NODE} # The latter counts all GPUs of an exclusive node.
+gpus=${gpus##*:} # This turns A100:4 into 4.
+cpus=$((SLURM_CPUS_PER_TASK / gpus))
+export OMP_NUM_THREADS="${OMP_NUM_THREADS:-$((cpus > 0 ? cpus : 1))}"
+export TORCH_ELASTIC_SHUTDOWN_TIMEOUT="${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-300}" # Seconds for the workers to save.
+export NCCL_IB_TIMEOUT="${NCCL_IB_TIMEOUT:-23}" # InfiniBand then retries for 4 minutes in an outage, instead of 30 s.
+
+# The torchrun of a PyTorch module would start the module's Python, which lacks the packages of a venv on top of it. So
+# the workers get the venv's Python if its torch is the one that this torchrun belongs to.
+if [ -n "${VIRTUAL_ENV:-}" ]; then
+    python=$VIRTUAL_ENV/bin/python
+    torch=$("$python" -c 'from importlib.util import find_spec; print(find_spec("torch").origin)' 2>/dev/null) || true
+    if [ "${torch%/lib*/python*}/bin/torchrun" -ef "$torchrun" ]; then
+        export PYTHON_EXEC="${PYTHON_EXEC:-$python}"
+    fi
+fi
+
+# If one node fails, the whole job fails. The static rendezvous has no heartbeats that could time out in an outage.
+srun --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 \
+    --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=1 \
+    bash -c "$(declare -f signal_workers stop_workers wait_for_exit run_node); run_node \"\$@\"" run_node \
+    "$sigterm_marker" "$torchrun" --nnodes="$SLURM_JOB_NUM_NODES" --nproc_per_node="$gpus" \
+    --rdzv_id="$SLURM_JOB_ID" --rdzv_backend=static --rdzv_endpoint="${hosts%%$'\n'*}:$port" \
+    train.py "$@" &
+
+exit_code=0
+wait_for_exit $! || exit_code=$?
+requeue_if_due "$exit_code"
+exit "$exit_code"
