@@ -1,0 +1,29 @@
+"""The log and the metrics report the GPU memory that training has taken. test_waits.py checks that this is free."""
+
+import re
+
+import pytest
+
+from tests.null_gpu.driver import A100
+from tests.support.faults import at_call
+
+pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(600)]
+
+
+def allocate(n_bytes):
+    return f"import torch; torch.empty({n_bytes}, dtype=torch.uint8, device='cuda')\n"
+
+
+def test_peak_covers_the_steps_and_not_the_search_for_a_micro_batch(launcher, tmp_path):
+    in_search = at_call(1, "run.hardware.micro_batch._estimate_by_formula", allocate(9 * 10**9))
+    in_seventh_step = at_call(7, "DecentDP.mix", allocate(3 * 10**9))
+    run = launcher.run("log.interval=1", env=A100.variables, first=in_search + in_seventh_step, code=0)
+
+    peaks = re.findall(
+        r"Trained to step .* \| peak GPU memory (\S+) GB \((\S+) reserved\)$", run.errors[0], re.MULTILINE
+    )
+    assert [round(float(tensors_gb)) for tensors_gb, _ in peaks] == [0] * 6 + [3] * 6
+    assert [round(float(reserved_gb)) for _, reserved_gb in peaks] == [0] * 6 + [3] * 6
+
+    assert [round(metrics["peak_memory_gb"]) for metrics in run.metrics] == [0, 3, 3]
+    assert all(metrics["peak_reserved_gb"] > metrics["peak_memory_gb"] > 0 for metrics in run.metrics)
