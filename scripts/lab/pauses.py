@@ -22,8 +22,8 @@ These train desktops-llama.toml on two nodes, with links of 20 Mbit/s and a slee
     end      from the last step until both commands have ended
 
 The join and the outage happen early in a run of the configuration's full length, because the length decides whether a
-returning machine is sent the model. The end is that of a second, short run. Together they take an estimated 20 to 30
-minutes, and 10 GB each of memory and of disk. Streaming needs twice the gigabytes.
+returning machine is sent the model. The end is that of a second, short run. Together they take 15 minutes with gossip,
+and an estimated 10 GB each of memory and of disk. Streaming takes 22 minutes, and twice the gigabytes.
 """
 
 import argparse

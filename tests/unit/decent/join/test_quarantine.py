@@ -8,21 +8,22 @@ from decent.join.lobby import Visitor
 from decent.join.quarantine import Quarantine
 
 BEN = Visitor(machine_id="ben")
-EVENING_S = 276 * 60  # the README's run on two machines
+EVENING_S = 276 * 60  # the run on two machines in docs/join.md
 
 # These seconds at 124M parameters on 20 Mbit/s are from docs/results/pauses.md. An outage is a drop plus another join.
-GOSSIP_JOIN_S = 104
-GOSSIP_TRANSFER_S = 53  # the part of a join that sends the model
-GOSSIP_DROP_S = 151 - GOSSIP_JOIN_S
-STREAMING_JOIN_S = 188
-STREAMING_DROP_S = 317 - STREAMING_JOIN_S
+GOSSIP_JOIN_S = 94
+GOSSIP_RETURN_S = GOSSIP_JOIN_S - 53  # The model is not sent again.
+GOSSIP_DROP_S = 89 - GOSSIP_RETURN_S
+STREAMING_JOIN_S = 174
+STREAMING_DROP_S = 277 - STREAMING_JOIN_S
 
 # Each pair has the seconds of an entry and of a drop. Half an hour makes up for a sum of at most five minutes.
 SHORT_PAUSES = [
-    pytest.param(GOSSIP_JOIN_S - GOSSIP_TRANSFER_S, GOSSIP_DROP_S, id="gossip-with-own-state"),
+    pytest.param(GOSSIP_RETURN_S, GOSSIP_DROP_S, id="gossip-with-own-state"),
     pytest.param(GOSSIP_JOIN_S, GOSSIP_DROP_S, id="gossip-with-the-model"),
-    pytest.param(186, 99, id="streaming-below-five-minutes"),  # from a faster run than the stored one
+    pytest.param(STREAMING_JOIN_S, STREAMING_DROP_S, id="streaming"),
 ]
+LONG_PAUSES = (188, 129)  # of streaming on slower cores
 
 
 @pytest.fixture
@@ -79,23 +80,24 @@ def drop_every_half_hour(request, take_part, quarantine, clock):
 
 
 @pytest.mark.parametrize(("entry_s", "drop_s"), SHORT_PAUSES)
-def test_friend_who_drops_every_half_hour_is_hardly_kept_waiting(drop_every_half_hour, entry_s, drop_s):
-    assert drop_every_half_hour(entry_s, drop_s) <= 0.05
+def test_friend_who_drops_every_half_hour_is_not_kept_waiting(drop_every_half_hour, entry_s, drop_s):
+    assert drop_every_half_hour(entry_s, drop_s) < 0.001
 
 
-def test_streaming_friend_on_slow_cores_waits_for_the_stated_8_or_9_percent(drop_every_half_hour):
-    assert round(100 * drop_every_half_hour(STREAMING_JOIN_S, STREAMING_DROP_S)) in (8, 9)
+def test_friend_whose_pauses_exceed_five_minutes_waits_for_under_a_tenth_of_the_time(drop_every_half_hour):
+    assert round(100 * drop_every_half_hour(*LONG_PAUSES)) in (8, 9)
 
 
-@pytest.mark.parametrize(
-    ("entry_s", "drop_s"), [*SHORT_PAUSES, pytest.param(STREAMING_JOIN_S, STREAMING_DROP_S, id="streaming")]
-)
+@pytest.mark.parametrize(("entry_s", "drop_s"), [*SHORT_PAUSES, pytest.param(*LONG_PAUSES, id="long")])
 @pytest.mark.parametrize("stay_s", [0, 60, 300, 600, 1000, 1400])
 def test_friend_who_keeps_dropping_costs_the_others_at_most_a_fifth(take_part, clock, entry_s, drop_s, stay_s):
     standstill_s = 0
-    while clock.now_s < EVENING_S:
+    while (left_s := EVENING_S - clock.now_s) > 0:
         take_part(entry_s, stay_s, drop_s)
-        standstill_s += entry_s + drop_s
+
+        # The evening may end during the last pauses.
+        standstill_s += min(entry_s, left_s)
+        standstill_s += min(drop_s, max(0, left_s - entry_s - stay_s))
     assert standstill_s <= 0.2 * EVENING_S
 
 
