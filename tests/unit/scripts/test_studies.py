@@ -251,13 +251,16 @@ def test_plot_of_the_gap_has_the_tables_differences_on_a_log_scale(tmp_path, mon
 
 
 def test_plot_of_the_race_ends_at_the_readmes_losses_also_for_the_rivals(tmp_path, monkeypatch):
-    [ax] = report_and_draw(tmp_path, monkeypatch, plan="race", study="race").axes
+    ax, close_up = report_and_draw(tmp_path, monkeypatch, plan="race", study="race").axes
     readme = (ROOT / "README.md").read_text(encoding="utf-8")
     names, _, losses = readme[readme.index("| DDP, unlimited link") :].splitlines()[:3]
     table = dict(zip(names.strip("| ").split(" | "), re.findall(r"[\d.]+", losses), strict=True))
     del table["DDP with PowerSGD"]
 
     assert sorted(f"{line.get_ydata()[-1]:.2f}" for line in ax.lines) == sorted(table.values())
+
+    del table["One machine alone"], table["DDP, slow link"]
+    assert sorted(f"{line.get_ydata()[-1]:.2f}" for line in close_up.lines) == sorted(table.values())
 
 
 def test_largest_rise_is_measured_from_the_lowest_earlier_loss():
