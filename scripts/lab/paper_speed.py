@@ -6,7 +6,7 @@ This runs `netlab compare` for several links, with config/decent-gpt2-small.toml
 compute is a longer sleep, and the links are slowed to match: (model size / bandwidth) / compute time stays that of
 GPT-2 on A100s. So do the number of gradient buckets and the embedding's share of the parameters.
 
-It takes about half an hour on an idle machine, and needs root, iproute2 and `pip install decent-dp==0.2.3 --no-deps`.
+It takes about 40 minutes on an idle machine, and needs root, iproute2 and `pip install decent-dp==0.2.3 --no-deps`.
 The results are stored after each link, and the same command continues from them. docs/results/paper-speed.md has ours.
 """
 
@@ -59,9 +59,10 @@ class Setup(NamedTuple):
     """A real cluster to imitate, and the variants to measure on it."""
 
     gbit: int  # of a node's link
-    variants: tuple[str, ...] = tuple(LABELS)
+    variants: tuple[str, ...] = tuple(variant for variant in LABELS if variant != DECENT_DP)
     n_nodes: int = N_NODES
     n_processes: int = WORKERS_PER_NODE  # that stand for a node's workers; only DDP can have fewer
+    n_steps: int = 2  # that are timed in a block, rounded up to whole periods of a topology
 
     @property
     def title(self) -> str:
@@ -77,7 +78,12 @@ SETUPS = (
     # The messages of a long ring take much CPU time, which a real cluster has to spare. A short ring avoids that.
     Setup(100, (DDP, DDP_16BIT), n_processes=1),
     Setup(25, (DDP, DDP_16BIT), n_processes=1),
+    Setup(10, (DDP, DDP_16BIT), n_processes=1),
     Setup(25, (DDP,), n_nodes=8, n_processes=1),
+    # decent-dp has exchanges in flight at both ends of a block, which would distort a short one.
+    Setup(100, (DECENT_DP,), n_steps=24),
+    Setup(25, (DECENT_DP,), n_steps=24),
+    Setup(10, (DECENT_DP,), n_steps=24),
 )
 
 Results = dict[str, netlab.Result]  # by variant
@@ -108,7 +114,10 @@ def main(argv: list[str] | None) -> None:
 
     print(f"Measured (and predicted) ms per step\n\n{markdown(tabulate(measured, _format_time))}\n")
     print(f"MB sent per step and node; CPU seconds per step\n\n{markdown(tabulate(measured, _format_costs))}\n")
-    print(save_picture(draw(measured), args.png))
+
+    clusters = select_by_cluster(measured)
+    print(f"Summary, with one process per node for DDP\n\n{markdown(summarize(clusters))}\n")
+    print(save_picture(draw(clusters), args.png))
 
 
 def read_results(path: Path) -> dict[str, Results]:
@@ -147,7 +156,7 @@ def netlab_command(setup: Setup, *, compute_ms: int, n_rounds: int) -> str:
 
     return (
         f"compare --nodes {setup.n_nodes} --procs {setup.n_processes} --bandwidth {mbit:.1f}mbit "
-        f"--compute-ms {compute_ms} --steps 2 --rounds {n_rounds} --arms {','.join(setup.variants)} "
+        f"--compute-ms {compute_ms} --steps {setup.n_steps} --rounds {n_rounds} --arms {','.join(setup.variants)} "
         f"--bucket-mb {BUCKET_BYTES / 2**20 * size_scale:.2f} --n-layers {model.n_layers} "
         f"--n-embd {model.n_embd // NARROWING} --set model.vocab_size={model.vocab_size // NARROWING}"
     )
@@ -179,6 +188,27 @@ def tabulate(measured: dict[Setup, Results], format_cell: Callable[[netlab.Resul
     return list(rows.values())
 
 
+def select_by_cluster(measured: dict[Setup, Results]) -> dict[str, Results]:
+    """Return each cluster's results in the order of LABELS. DDP's are those with the fewest processes per node."""
+    clusters: dict[str, Results] = {}
+    for setup in sorted(measured, key=lambda setup: -setup.n_processes):
+        clusters.setdefault(setup.title, {}).update(measured[setup])
+    return {
+        title: {variant: results[variant] for variant in LABELS if variant in results}
+        for title, results in clusters.items()
+    }
+
+
+def summarize(clusters: dict[str, Results]) -> list[Row]:
+    """Return one row per variant, with its step time on each cluster, and its traffic on the first."""
+    rows: dict[str, Row] = {}
+    for title, results in clusters.items():
+        for variant, result in results.items():
+            row = rows.setdefault(variant, {"Variant": LABELS[variant], "MB": f"{result['sent_mb']:.1f}"})
+            row[title] = _format_time(result)
+    return list(rows.values())
+
+
 def _format_time(result: netlab.Result) -> str:
     predicted_ms = result.get("predicted_ms")
     return f"{result['ms']:,.0f} ({predicted_ms:,.0f})" if predicted_ms else f"{result['ms']:,.0f}"
@@ -188,20 +218,20 @@ def _format_costs(result: netlab.Result) -> str:
     return f"{result['sent_mb']:.1f}; {result.get('cpu_ms', math.nan) / 1000:.1f}"
 
 
-def draw(measured: dict[Setup, Results]) -> Figure:
-    """Return a bar chart of the step times relative to no communication, for each setup that has measured that."""
-    panels = {setup: results for setup, results in measured.items() if NONE in results}
+def draw(clusters: dict[str, Results]) -> Figure:
+    """Return a bar chart of the step times relative to no communication, for each cluster on which that is known."""
+    panels = {title: results for title, results in clusters.items() if NONE in results}
     fig = Figure(figsize=(9, 2.8), layout="constrained")
     axes = fig.subplots(1, len(panels), sharex=True, sharey=True, squeeze=False)[0]
 
-    for ax, (setup, results) in zip(axes, panels.items(), strict=True):
+    for ax, (title, results) in zip(axes, panels.items(), strict=True):
         variants = [variant for variant in results if variant != NONE]
         ratios = [results[variant]["ms"] / results[NONE]["ms"] for variant in variants]
         colors = [COLORS[5] if variant == DECENT_DP else netlab.color_of(variant) for variant in variants]
         bars = ax.barh([LABELS[variant] for variant in variants], ratios, color=colors)
         ax.bar_label(bars, fmt="{:.2f}", padding=4)
         ax.axvline(1, color="0.2", linewidth=0.8, linestyle=":")
-        ax.set_title(f"As on {setup.title}")
+        ax.set_title(f"As on {title}")
         ax.margins(x=0.2)
         ax.spines[["top", "right"]].set_visible(False)
 

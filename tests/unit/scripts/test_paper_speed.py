@@ -1,5 +1,7 @@
 """scripts/lab/paper_speed.py: its scaling, and its stored results. tests/system/test_netlab.py runs it."""
 
+import re
+
 import pytest
 
 from config import load_config
@@ -29,8 +31,24 @@ def test_page_shows_the_stored_results(monkeypatch, tmp_path, capsys):
     assert paper_speed.main([f"--json={ROOT}/docs/results/paper-speed.json", f"--png={tmp_path}/a.png"]) == 0
 
     page = (ROOT / "docs/results/paper-speed.md").read_text(encoding="utf-8")
-    tables = [text for text in capsys.readouterr().out.split("\n\n") if text.startswith("|")]
-    assert [table in page for table in tables] == [True, True]
+    _times, _costs, summary = [text for text in capsys.readouterr().out.split("\n\n") if text.startswith("|")]
+    assert summary in page
+
+
+def test_readme_quotes_the_speedups_over_ddp_with_one_process_per_node():
+    stored = paper_speed.read_results(ROOT / "docs/results/paper-speed.json")
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+
+    def results_of(setup):
+        return stored[paper_speed.netlab_command(setup, compute_ms=1800, n_rounds=3)]
+
+    for gbit in (100, 25, 10):
+        gossip = results_of(paper_speed.Setup(gbit))[paper_speed.GOSSIP]
+        ddp = results_of(paper_speed.Setup(gbit, (paper_speed.DDP, paper_speed.DDP_16BIT), n_processes=1))
+
+        [row] = [line for line in readme.splitlines() if line.startswith("|") and f" at {gbit} Gbit/s" in line]
+        quoted = re.findall(r"\d\.\d+", row.split("|")[3])
+        assert quoted == [f"{result['ms'] / gossip['ms']:.2f}" for result in ddp.values()]
 
 
 @pytest.mark.parametrize("text", ["notes", "[1]", '{"options": {}, "measured": {}}'])
