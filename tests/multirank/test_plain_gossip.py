@@ -41,7 +41,6 @@ def compare_wrappers(names):
         torch.testing.assert_close(train(plain_gossip.PlainGossip, topology), train(DecentDP, name), rtol=0, atol=1e-12)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("n_workers", "names"), [(8, TOPOLOGIES), (6, ["exp"])], ids=["all", "directed"])
 def test_example_reaches_the_parameters_of_the_library(launcher, n_workers, names):
     run_workers(launcher, n_workers, compare_wrappers, names, local_world_size=WORKERS_PER_NODE)
