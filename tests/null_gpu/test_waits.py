@@ -41,6 +41,9 @@ def test_step_waits_for_the_gpu_only_to_log(launcher, tmp_path, card, keys):
                 outer_steps = steps[1::2] if "train.outer_every=2" in keys else []
                 for step in [steps[0], *outer_steps]:
                     step.waits.discard("collectives.py: checksum")
+            for step in steps:
+                if "run_log.py: _read_loss" in step.waits:  # Reading float16's loss scale then costs no further wait.
+                    step.waits.discard("early_stopping.py: check")
             assert set().union(*(step.waits for step in steps)) == EXPECTED_WAITS
 
 

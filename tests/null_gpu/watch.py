@@ -134,6 +134,10 @@ def _supply_values():
     total_loss = model.total_loss
     model.total_loss = lambda *args: total_loss(*args).cpu().fill_(1)
 
+    # A loss scale of 0 would mean that float16's gradients have stayed NaN.
+    get_scale = torch.amp.GradScaler.get_scale
+    torch.amp.GradScaler.get_scale = lambda scaler: get_scale(scaler) or 1.0
+
 
 def compile_in_turns():
     """Let one worker compile at a time, so that the others find its kernels in the cache."""
