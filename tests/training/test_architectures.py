@@ -17,6 +17,8 @@ from tests.support.launcher import CONFIG, STILL, assert_refused, timeless
 from tests.support.models import save_llama
 from tests.support.samples import FILES, write_corpus
 
+pytestmark = pytest.mark.extended
+
 LLAMA = ("model.architecture=llama", "model.n_kv_heads=1")
 
 

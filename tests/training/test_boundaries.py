@@ -22,6 +22,8 @@ from tests.support.models import llama_2_tokenizer, save_llama, save_model
 from tests.support.samples import FILES
 from tests.unit.data.commands import run_main
 
+pytestmark = pytest.mark.extended
+
 BOS, EOS, IM_END = 1, 2, 3
 TEXT = "why not"
 IDS = llama_2_tokenizer().encode(TEXT).ids
@@ -242,7 +244,6 @@ def test_tuned_model_has_the_datasets_boundaries_and_its_sources_ends(root, laun
     assert tokenizer.apply_chat_template([{"role": "user", "content": "a"}], tokenize=False) == "a" + TOKENS[kind][1]
 
 
-@pytest.mark.extended
 def test_node_that_lacks_the_source_saves_its_ends_and_decoding_settings(root, launcher, tmp_path):
     save_source(tmp_path / "source", "chat", repetition_penalty=1.5)
     options = (f"init_from={tmp_path}/source", f"data_dir={root}/base-data", "train.n_steps=3")
@@ -316,7 +317,6 @@ def test_preparing_again_adds_the_begin_token_only_for_another_tokenizer(root, t
     assert (BOS in np.fromfile(tmp_path / "data/train.bin", "<u2")) != is_old
 
 
-@pytest.mark.extended
 def test_resumed_run_keeps_its_boundaries_and_gains_those_that_it_lacks(root, launcher, tmp_path):
     def train(n_steps):
         options = (f"init_from={root}/chat", f"data_dir={root}/base-data", f"train.n_steps={n_steps}")

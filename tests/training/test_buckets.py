@@ -10,6 +10,8 @@ from tests.support.checkpoints import SAVING, rewind, run_in, steps_saved
 from tests.support.faults import as_source, on_rank, slow_forward
 from tests.support.launcher import EVALUATION, assert_refused, timeless
 
+pytestmark = pytest.mark.extended
+
 
 def logged_evaluations(run):
     return [int(match[1]) for match in map(EVALUATION.fullmatch, run.log) if match]

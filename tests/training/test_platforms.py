@@ -9,6 +9,8 @@ from tests.support.checkpoints import SAVING, rewind, run_in
 from tests.support.faults import at_call, send_signal
 from tests.support.launcher import timeless
 
+pytestmark = pytest.mark.extended
+
 WITHOUT_NODE_SIZE = "import os; del os.environ['LOCAL_WORLD_SIZE']\n"
 AS_EARLIER_VERSIONS = "import os; os.environ['LOCAL_WORLD_SIZE'] = '1'\n"
 
@@ -38,7 +40,6 @@ def test_topology_that_does_not_fit_the_counted_nodes_keeps_one_worker_per_node(
     assert any("WARNING" in line and "LOCAL_WORLD_SIZE" in line for line in run.log)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("keys", ["train.island_size=node", "train.topology=None train.comm_dtype=int1"])
 def test_run_that_took_every_worker_for_a_node_resumes(launcher, tmp_path, keys):
     keys = (*SAVING, *keys.split())

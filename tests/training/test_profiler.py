@@ -8,6 +8,8 @@ import pytest
 from tests.support.faults import CRASH, as_source, at_call, is_rank
 from tests.support.friends import Friends
 
+pytestmark = pytest.mark.extended
+
 
 def test_profile_traces_the_phases_of_a_step(launcher):
     run = launcher.run("train.profile=2", n=2, code=0)
@@ -78,7 +80,6 @@ def test_profiler_stops_with_nothing_in_flight(launcher, overrides):
     assert count_unfinished(run) == [0, 0]
 
 
-@pytest.mark.extended
 def test_profiler_stops_with_nothing_in_flight_under_join(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, "train.profile=2")
     friends.train("ab", until=14, first=as_source(report_unfinished_work, 11))

@@ -9,7 +9,7 @@ from tests.support.ailments import on_ranks, simulate_compute
 from tests.support.friends import KEYS_BY_SCORED_MODEL, Friends
 from tests.support.round_trips import count_round_trips
 
-pytestmark = pytest.mark.linux
+pytestmark = [pytest.mark.extended, pytest.mark.linux]
 
 AS_UNDER_JOIN = ("train.shares=auto", "train.comm_dtype=auto", "train.fragments=auto", "model.n_embd=32")
 

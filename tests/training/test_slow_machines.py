@@ -7,6 +7,8 @@ import pytest
 
 from tests.support.faults import on_rank, slow_forward
 
+pytestmark = pytest.mark.extended
+
 NAME_HOSTS = 'import os, socket\nsocket.gethostname = lambda: "host" + os.environ["RANK"]\n'
 
 REPORT_EVALUATED_SEQUENCES = """

@@ -11,6 +11,8 @@ from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, save
 from tests.support.friends import Friends
 from tests.support.samples import FILES, write_corpus
 
+pytestmark = pytest.mark.extended
+
 AUTO = ("train.optim.name=muon", "train.step_scale=auto")
 STREAMING = ("train.backend=diloco", "train.streaming=true")
 
@@ -79,7 +81,6 @@ def test_resume_is_exact_on_the_same_workers_and_follows_others(launcher, tmp_pa
     assert chosen_factors(on_four.errors[0]) == [1.41]
 
 
-@pytest.mark.extended
 @pytest.mark.linux
 def test_all_machines_follow_a_newcomer_and_a_new_split_under_join(launcher, tmp_path):
     keys = ("model.n_embd=32", "train.step_scale=auto", "train.shares=auto", "train.global_batch_size=21")

@@ -11,6 +11,8 @@ from scripts import sample
 from tests.support.checkpoints import assert_equal, rewind, run_in, saved_states
 from tests.support.launcher import timeless
 
+pytestmark = pytest.mark.extended
+
 OPTIONS = ("log.run_name=run", "log.checkpoint_interval=5", "train.context_length=2", "model.vocab_size=10")
 
 

@@ -21,7 +21,7 @@ from tests.support.ailments import (
 from tests.support.friends import Friends
 from tests.support.launcher import TRAIN_PY
 
-pytestmark = [pytest.mark.fault, pytest.mark.linux]
+pytestmark = [pytest.mark.extended, pytest.mark.fault, pytest.mark.linux]
 
 METHODS = {
     "gossip": (),
@@ -60,7 +60,6 @@ def splits(screen):
     return [(int(step), [int(size) for size in re.findall(r"-> (\d+)", sizes)]) for step, sizes in lines]
 
 
-@pytest.mark.extended
 def test_worker_that_waits_for_its_island_does_not_seem_slow(launcher, tmp_path):
     keys = ("train.shares=auto", "train.global_batch_size=22", "train.island_size=2")
     friends = make_friends(launcher, tmp_path, "gossip", *keys)
@@ -102,7 +101,6 @@ def test_restart_keeps_the_new_shares(launcher, tmp_path):
     assert "all ranks: 10, 1, 10" in friends.run.errors[0]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("workers", [1, 2], ids=["workers", "islands"])
 def test_int1_keeps_its_references_through_a_new_split_and_the_next_restart(launcher, tmp_path, workers):
     keys = ("train.shares=auto", "train.global_batch_size=24", f"train.island_size={workers}")
