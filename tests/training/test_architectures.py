@@ -64,7 +64,7 @@ def test_key_of_llama_is_refused_once_the_source_turns_out_to_be_gpt2(launcher):
     assert_refused(run, "model.rope_theta", "GPT-2")
 
 
-@pytest.mark.parametrize("rope_theta", [500.0, pytest.param(10_000.0, id="default", marks=pytest.mark.extended)])
+@pytest.mark.parametrize("rope_theta", [500.0, pytest.param(10_000.0, id="default")])
 def test_llama_continues_with_a_longer_context_and_another_rope_theta(launcher, tmp_path, rope_theta):
     save_llama(tmp_path / "original", rope_parameters={"rope_theta": 50.0}, vocab_size=4096)
     config = tmp_path / "without_sizes.toml"

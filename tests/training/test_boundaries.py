@@ -212,14 +212,7 @@ def test_export_shows_a_clock_during_a_long_check(root, tmp_path, monkeypatch):
 # --- Fine-tuning ---
 
 
-@pytest.mark.parametrize(
-    ("kind", "data"),
-    [
-        pytest.param(kind, data, marks=() if (kind, data) == ("chat", "llama2") else pytest.mark.extended)
-        for kind in TOKENS
-        for data in TOKENS
-    ],
-)
+@pytest.mark.parametrize(("kind", "data"), [(kind, data) for kind in TOKENS for data in TOKENS])
 def test_tuned_model_has_the_datasets_boundaries_and_its_sources_ends(root, launcher, tmp_path, output_of, kind, data):
     save_source(tmp_path / "source", kind, repetition_penalty=1.01)
     options = (f"init_from={tmp_path}/source", f"data_dir={root}/{data}-data", "train.optim.name=adamw")
@@ -256,7 +249,7 @@ def test_node_that_lacks_the_source_saves_its_ends_and_decoding_settings(root, l
         assert encoding.decoding == {"repetition_penalty": 1.5}
 
 
-@pytest.mark.parametrize("end", [pytest.param([], marks=pytest.mark.extended), [EOS]], ids=["begin only", "both"])
+@pytest.mark.parametrize("end", [[], [EOS]], ids=["begin only", "both"])
 def test_all_models_of_a_run_are_scored_as_its_dataset_has_it(root, launcher, tmp_path, output_of, monkeypatch, end):
     shutil.copy(root / "llama2/tokenizer.json", tmp_path)
     for split in ("train", "val"):

@@ -69,10 +69,10 @@ def count_unfinished(run):
     "overrides",
     [
         "train.fragments=auto",
-        pytest.param("train.backend=pytorchddp", marks=pytest.mark.extended),
-        pytest.param("train.backend=diloco train.outer_every=4", marks=pytest.mark.extended),
-        pytest.param("train.backend=diloco train.streaming=true", marks=pytest.mark.extended),
-        pytest.param("train.profile=100 train.n_steps=11", marks=pytest.mark.extended),  # The run ends in the trace.
+        "train.backend=pytorchddp",
+        "train.backend=diloco train.outer_every=4",
+        "train.backend=diloco train.streaming=true",
+        "train.profile=100 train.n_steps=11",  # The run ends in the trace.
     ],
 )
 def test_profiler_stops_with_nothing_in_flight(launcher, overrides):

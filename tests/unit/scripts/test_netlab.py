@@ -42,7 +42,7 @@ def test_default_variants_share_one_optimizer(tmp_path, monkeypatch):
         Path(settings["result_path"]).write_text(json.dumps(result))
         return True
 
-    monkeypatch.setattr(netlab, "start_fork_servers", lambda *_: nullcontext(SimpleNamespace(run=run)))
+    monkeypatch.setattr(netlab, "start_fork_servers", lambda *_, **__: nullcontext(SimpleNamespace(run=run)))
     netlab.measure(None, netlab.parse_args(["compare", "--nodes=4", "--rounds=1"]), tmp_path)
 
     assert {"none", "pytorchddp", "exp_int8_auto", "exp_int8_auto_moments8"} <= optimizers.keys()
