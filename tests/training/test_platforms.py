@@ -2,6 +2,7 @@
 
 import json
 import signal
+import time
 
 import pytest
 
@@ -56,6 +57,7 @@ def test_run_that_took_every_worker_for_a_node_resumes(launcher, tmp_path, keys)
 @pytest.mark.parametrize("job_ids", [("", ""), ("7", "8")], ids=["timestamps", "SLURM"])
 def test_unnamed_run_names_an_unfinished_one_with_its_settings(launcher, tmp_path, job_ids):
     def attempt(job_id, *keys, **options):
+        time.sleep(1)  # An unnamed run is named after its second, and a forked one may take less than that.
         return launcher.run(f"log_dir={tmp_path}", *keys, env={"SLURM_JOB_ID": job_id}, **options).errors[0]
 
     preemption = at_call(3, "DecentDP.mix", send_signal(signal.SIGTERM))
