@@ -191,7 +191,7 @@ def tabulate(measured: dict[Setup, Results], format_cell: Callable[[netlab.Resul
 def select_by_cluster(measured: dict[Setup, Results]) -> dict[str, Results]:
     """Return each cluster's results in the order of LABELS. DDP's are those with the fewest processes per node."""
     clusters: dict[str, Results] = {}
-    for setup in sorted(measured, key=lambda setup: -setup.n_processes):
+    for setup in sorted(measured, key=lambda setup: -setup.n_processes):  # Later results replace earlier ones.
         clusters.setdefault(setup.title, {}).update(measured[setup])
     return {
         title: {variant: results[variant] for variant in LABELS if variant in results}
