@@ -1,11 +1,13 @@
 """The tests' own tools: the fork server, and the faults that they inject."""
 
+import re
 import signal
 
 import pytest
 
 from tests.support import fork_server
 from tests.support.faults import CRASH, as_source, at_call, is_rank, on_rank, send_signal, slow_forward
+from tests.support.launcher import INFO_PREFIX
 
 
 @pytest.mark.extended
@@ -22,19 +24,31 @@ def test_late_reply_does_not_reach_the_next_run(launcher, monkeypatch):
 def print_around_another_line():
     import os
     import sys
+    import threading
+    from types import SimpleNamespace
+
+    from loguru import logger
+
+    from decent.run.reporting.run_log import log_to_terminal
 
     class Interrupted:
         def __str__(self):
-            os.write(2, b"another line\n")
+            os.write(2, b"from native code\n")
+            thread = threading.Thread(target=logger.info, args=["from another thread"])
+            thread.start()
+            thread.join()
             return "second"
 
+    log_to_terminal(SimpleNamespace(rank=0))
     print("first", Interrupted(), file=sys.stderr)
+    print("unfinished", end="", file=sys.stderr, flush=True)
 
 
 def test_printed_line_is_not_torn_by_another_writer(launcher):
     """The tests read what their injected code prints, while a background thread may log that it has saved."""
     run = launcher.run(first=as_source(print_around_another_line) + CRASH)
-    assert run.errors[0].splitlines() == ["another line", "first second"]
+    lines = re.sub(INFO_PREFIX, "", run.errors[0]).splitlines()
+    assert lines == ["from native code", "from another thread", "first second", "unfinished"]
 
 
 def test_fault_happens_on_its_rank_only(launcher):
