@@ -10,7 +10,7 @@ from tests.support.faults import at_call
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(600)]
 
 # The rest of watch.py would reset the peaks after every step.
-SUPPLY_VALUES = "from tests.null_gpu.watch import _supply_values; _supply_values()\n"
+SUPPLY_VALUES = "from tests.null_gpu.watch import supply_values; supply_values()\n"
 
 
 def allocate(n_bytes):

@@ -118,10 +118,10 @@ def watch(environments):
     watcher.end_stage_after("end_step", "step")
     watcher.end_stage_after("end_evaluation", "evaluation")
     watcher.end_stage_after("save", "checkpoint")
-    _supply_values()
+    supply_values()
 
 
-def _supply_values():
+def supply_values():
     """Make the program take the paths of a real run where it would branch on the zeros that it reads from the GPU."""
     # The ranks begin with equal parameters, which differ by the time that they are averaged.
     allreduce_dp.are_equal = lambda *_, **__: True

@@ -52,9 +52,9 @@ import os, sys, time
 
 if sys.orig_argv[1:3] == ["-u", "train.py"]:
     from torch.optim.optimizer import register_optimizer_step_post_hook
-    from tests.null_gpu.watch import _supply_values
+    from tests.null_gpu.watch import supply_values
 
-    _supply_values()
+    supply_values()
     if "SLURM_RESTART_COUNT" not in os.environ:
         register_optimizer_step_post_hook(lambda *_: time.sleep(1))
 """
