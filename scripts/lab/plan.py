@@ -54,6 +54,7 @@ class Study(Section):
     races: tuple[str, ...] = Field(default=("",), strict=False)  # wall-clock comparisons; see Race
     picture: str | None = None  # path of the plot, relative to the plan: of the races, or else see length_plot.py
     page: str | None = None  # path of the Markdown file with the table, likewise; default: that of --report
+    has_table: bool = True  # False if the docs only quote the study, so that --report skips it
     lr: Annotated[list[Positive], Field(min_length=1)]
     embedding_lr_factor: Annotated[list[Positive], Field(min_length=1)]
     tuning_seed: Seed

@@ -241,6 +241,17 @@ def report_and_draw(directory, monkeypatch, *, plan, study):
     return drawn[0]
 
 
+def test_report_names_a_studys_own_page_that_has_no_place_for_its_table(tmp_path):
+    for name in ("config", "docs"):
+        shutil.copytree(ROOT / name, tmp_path / name)
+    plan = tmp_path / "docs/results/adamw.toml"
+    own_page = plan.with_name("paper-loss.md")
+    own_page.write_text(own_page.read_text(encoding="utf-8").replace("<!-- shipped -->", ""), encoding="utf-8")
+
+    with pytest.raises(ValueError, match=r"paper-loss\.md has no line <!-- shipped -->"):
+        experiments.run_plan(plan, only=["shipped"], page=plan.with_suffix(".md"))
+
+
 def test_plot_of_the_gap_has_the_tables_differences_on_a_log_scale(tmp_path, monkeypatch):
     _, gap_ax = report_and_draw(tmp_path, monkeypatch, plan="adamw", study="shipped").axes
     page = (ROOT / "docs/results/paper-loss.md").read_text(encoding="utf-8")
