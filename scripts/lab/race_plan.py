@@ -66,6 +66,9 @@ class Entrant(Section):
             yield f'variant "{self.name}": tuning_steps = {self.tuning_steps} needs one number for each choice'
 
 
+Rival = tuple[Entrant, list[Result]]  # A variant of another plan, with its reported runs.
+
+
 class PacedRace(Section):
     """A set of variants that train for the same time on nodes with one worker each."""
 

@@ -10,7 +10,7 @@ from config import ModelConfig
 from model import GPT
 from scripts import experiments
 from scripts.common import figures
-from scripts.lab import paced, race
+from scripts.lab import paced, race, race_plot
 from scripts.lab.plan import read_plan
 from scripts.lab.trials import configure
 from tests.support.launcher import ROOT
@@ -173,7 +173,7 @@ def test_plot_has_the_mean_curve_of_each_plotted_variant(plan, runs, monkeypatch
     plan.write_text(PLAN + "plotted = false")
     experiments.run_plan(plan)
     drawn = []
-    monkeypatch.setattr(figures, "save_picture", lambda figure, _: drawn.append(figure))
+    monkeypatch.setattr(race_plot, "save_picture", lambda figure, _: drawn.append(figure))
     study = read_plan(plan)[0].paced_races["race"]
     results = experiments.read_results(plan.with_suffix(".jsonl"))
     first_seed, second_seed = study.reported_trials(results)["Gossip"]
@@ -189,7 +189,7 @@ def test_plot_has_the_mean_curve_of_each_plotted_variant(plan, runs, monkeypatch
 def test_color_of_a_method_does_not_depend_on_its_place_in_the_plan(plan, runs, monkeypatch):
     experiments.run_plan(plan)
     drawn = []
-    monkeypatch.setattr(figures, "save_picture", lambda figure, _: drawn.append(figure))
+    monkeypatch.setattr(race_plot, "save_picture", lambda figure, _: drawn.append(figure))
     study = read_plan(plan)[0].paced_races["race"]
 
     for arms in (study.arms, study.arms[::-1]):
