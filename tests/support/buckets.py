@@ -42,6 +42,7 @@ def hide_shared_directory():
 
     start.find_sharers = lambda world, log_dir: (world.rank,)
     lock.RENEW_S = 0.02
+    lock._VERIFY_S = 0.02
 
 
 def fail_once(function, pattern, error_number):
