@@ -229,22 +229,25 @@ def test_present_and_earlier_report_commands_leave_the_pages_as_they_are(tmp_pat
         assert read_pages(tmp_path) == read_pages(ROOT), arguments
 
 
-def report_and_draw(directory, monkeypatch, *, plan, study):
-    """Return the figure of a shipped study."""
+def copy_plan(directory, plan):
+    """Copy the shipped plans with their pages and configurations, and return the path of one copy."""
     for name in ("config", "docs"):
         shutil.copytree(ROOT / name, directory / name)
+    return directory / f"docs/results/{plan}.toml"
+
+
+def report_and_draw(directory, monkeypatch, *, plan, study):
+    """Return the figure of a shipped study."""
     drawn = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
 
-    path = directory / f"docs/results/{plan}.toml"
+    path = copy_plan(directory, plan)
     experiments.run_plan(path, only=[study], page=path.with_suffix(".md"))
     return drawn[0]
 
 
 def test_report_names_a_studys_own_page_that_has_no_place_for_its_table(tmp_path):
-    for name in ("config", "docs"):
-        shutil.copytree(ROOT / name, tmp_path / name)
-    plan = tmp_path / "docs/results/adamw.toml"
+    plan = copy_plan(tmp_path, "adamw")
     own_page = plan.with_name("paper-loss.md")
     own_page.write_text(own_page.read_text(encoding="utf-8").replace("<!-- shipped -->", ""), encoding="utf-8")
 
