@@ -8,7 +8,7 @@
 # Edit the lines below, or override them with options of sbatch. docs/slurm.md has more.
 #   * Every GPU gets a worker. train.global_batch_size (480) must be a multiple of their total number.
 #   * Per GPU, allow 8 cores and 16 GB of host memory. Add --mem and --partition if your cluster needs them.
-#   * If your cluster lacks --gpus-per-node, replace that line with --gres=gpu:4.
+#   * If your cluster wants --gres, --gpus or --cpus-per-gpu, put that in place of --gpus-per-node or --cpus-per-task.
 #SBATCH --job-name=d-gpt2-small
 #SBATCH --nodes=4
 #SBATCH --ntasks-per-node=1

@@ -3,14 +3,8 @@
 #
 # It passes SLURM's signals on to the workers, which save and exit, and then decides whether the job requeues itself.
 # Nothing here needs editing for a cluster, so a repair of this file reaches every edited copy of those scripts.
+# Start reading at main().
 set -euo pipefail
-
-if [ -z "${SLURM_JOB_ID:-}" ] || [ $# -lt 2 ] || ! command -v "$1" >/dev/null; then
-    echo "usage: sbatch -A PROJECT scripts/[d-]16xA100.sh \$(which torchrun) CONFIG.toml [KEY=VALUE ...]" >&2
-    exit 2
-fi
-torchrun=$(command -v "$1")
-shift
 
 # Sends USR1 to this job's workers on this node, which makes the workers of all nodes save and exit. It finds them by
 # what torchrun gives them, so any wrappers or containers may stand in between.
@@ -44,7 +38,23 @@ run_node() {
     trap stop_workers USR1
     trap 'mark_sigterm; stop_workers' TERM
 
-    (trap '' USR1 TERM && exec "$torchrun" --node_rank="$SLURM_NODEID" "$@") &
+    # Each node counts for itself, because with --gpus, the nodes may differ in their GPUs and cores.
+    local n_gpus=${SLURM_GPUS_PER_NODE:-${SLURM_GPUS_ON_NODE:-0}} # The latter counts all GPUs of an exclusive node.
+    n_gpus=${n_gpus##*:} # This turns A100:4 into 4.
+    if [ "$n_gpus" = 0 ]; then
+        echo "$(hostname) has given this job no GPU: request them with --gpus-per-node=4 or --gres=gpu:4" >&2
+        exit 2
+    fi
+
+    local n_cores=${SLURM_CPUS_PER_TASK:-$SLURM_CPUS_ON_NODE}
+    local n_threads=$((n_cores / n_gpus))
+    if [ "$n_threads" = 0 ]; then
+        echo "$(hostname) has fewer cores ($n_cores) than workers ($n_gpus), which slows them: request 8 per GPU" >&2
+        n_threads=1
+    fi
+    export OMP_NUM_THREADS="${OMP_NUM_THREADS:-$n_threads}"
+
+    (trap '' USR1 TERM && exec "$torchrun" --node_rank="$SLURM_NODEID" --nproc_per_node="$n_gpus" "$@") &
     wait_for_exit $!
 }
 
@@ -96,53 +106,100 @@ requeue_if_due() {
     fi
 }
 
-# The job id of an array's last task also names the whole array.
-job=$SLURM_JOB_ID
-[ -z "${SLURM_ARRAY_JOB_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
+# Tells whether a name or an IP address leads to this node, other than through loopback.
+is_this_node() {
+    local own_addresses address
+    own_addresses=$(hostname -I || ip -brief address show scope global | tr / ' ') # Neither lists loopback.
 
-# These files appear on the first node: when SLURM sends the workers SIGTERM, when they start, and when they have saved.
-sigterm_marker=$(mktemp -u)
-export DECENT_STARTED_MARKER=$sigterm_marker.started
-export DECENT_SAVED_MARKER=$sigterm_marker.saved
-trap 'rm -f "$sigterm_marker" "$DECENT_STARTED_MARKER" "$DECENT_SAVED_MARKER"' EXIT
+    for address in $(getent ahosts "$1" | cut -d ' ' -f 1); do
+        if [[ " ${own_addresses//$'\n'/ } " == *" $address "* ]]; then
+            return 0
+        fi
+    done
+    return 1
+}
 
-is_near_limit=no
-is_terminated=no # The job is out of time, canceled or preempted, and SIGKILL follows soon.
-is_requeued=no
-trap 'is_near_limit=yes; stop_workers' USR1
-# If scontrol fails in this trap, the script goes on, and tries again once the workers have exited.
-trap 'is_terminated=yes; stop_workers; requeue_if_due running || is_requeued=no' TERM
+# Prints the host of the rendezvous. On some clusters, SLURM's names lead to a network that does not connect all nodes,
+# so MASTER_ADDR may give another name. But it may also be left over from the login node, or from an earlier attempt.
+find_rendezvous_host() {
+    local hosts first_host
+    hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST") || return
+    first_host=${hosts%%$'\n'*}
 
-cd "$SLURM_SUBMIT_DIR" # Even with --chdir, train.py and relative paths are found from here.
-hosts=$(scontrol show hostnames "$SLURM_JOB_NODELIST")
-port=$((20000 + SLURM_JOB_ID % 10000)) # One port per job, below Linux's ephemeral range.
-[ "${SLURM_GPUS_PER_NODE:-}" != 0 ] || unset SLURM_GPUS_PER_NODE # 0 means that --gres is used instead.
-gpus=${SLURM_GPUS_PER_NODE:-$SLURM_GPUS_ON_NODE} # The latter counts all GPUs of an exclusive node.
-gpus=${gpus##*:} # This turns A100:4 into 4.
-cpus=$((SLURM_CPUS_PER_TASK / gpus))
-export OMP_NUM_THREADS="${OMP_NUM_THREADS:-$((cpus > 0 ? cpus : 1))}"
-export TORCH_ELASTIC_SHUTDOWN_TIMEOUT="${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-300}" # Seconds for the workers to save.
-export NCCL_IB_TIMEOUT="${NCCL_IB_TIMEOUT:-23}" # InfiniBand then retries for 4 minutes in an outage, instead of 30 s.
+    if [ "${MASTER_ADDR:-$first_host}" = "$first_host" ]; then
+        echo "$first_host"
+    elif ! is_this_node "$MASTER_ADDR" 2>/dev/null; then
+        echo "MASTER_ADDR=$MASTER_ADDR is no network address of the job's first node, so the rendezvous uses $first_host" >&2
+        echo "$first_host"
+    elif [[ $MASTER_ADDR == *:* ]]; then
+        echo "[$MASTER_ADDR]" # IPv6
+    else
+        echo "$MASTER_ADDR"
+    fi
+}
 
 # The torchrun of a PyTorch module would start the module's Python, which lacks the packages of a venv on top of it. So
 # the workers get the venv's Python if its torch is the one that this torchrun belongs to.
-if [ -n "${VIRTUAL_ENV:-}" ]; then
+choose_python() {
+    local torchrun=$1 python torch
+    [ -n "${VIRTUAL_ENV:-}" ] || return 0
+
     python=$VIRTUAL_ENV/bin/python
     torch=$("$python" -c 'from importlib.util import find_spec; print(find_spec("torch").origin)' 2>/dev/null) || true
     if [ "${torch%/lib*/python*}/bin/torchrun" -ef "$torchrun" ]; then
         export PYTHON_EXEC="${PYTHON_EXEC:-$python}"
     fi
-fi
+}
 
-# If one node fails, the whole job fails. The static rendezvous has no heartbeats that could time out in an outage.
-srun --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 \
-    --cpus-per-task="$SLURM_CPUS_PER_TASK" --kill-on-bad-exit=1 \
-    bash -c "$(declare -f signal_workers stop_workers wait_for_exit run_node); run_node \"\$@\"" run_node \
-    "$sigterm_marker" "$torchrun" --nnodes="$SLURM_JOB_NUM_NODES" --nproc_per_node="$gpus" \
-    --rdzv_id="$SLURM_JOB_ID" --rdzv_backend=static --rdzv_endpoint="${hosts%%$'\n'*}:$port" \
-    train.py "$@" &
+main() {
+    if [ -z "${SLURM_JOB_ID:-}" ] || [ $# -lt 2 ] || ! command -v "$1" >/dev/null; then
+        echo "usage: sbatch -A PROJECT scripts/[d-]16xA100.sh \$(which torchrun) CONFIG.toml [KEY=VALUE ...]" >&2
+        exit 2
+    fi
+    torchrun=$(command -v "$1")
+    shift
 
-exit_code=0
-wait_for_exit $! || exit_code=$?
-requeue_if_due "$exit_code"
-exit "$exit_code"
+    # The job id of an array's last task also names the whole array.
+    job=$SLURM_JOB_ID
+    [ -z "${SLURM_ARRAY_JOB_ID:-}" ] || job=${SLURM_ARRAY_JOB_ID}_$SLURM_ARRAY_TASK_ID
+
+    # These files appear on the first node: when SLURM sends the workers SIGTERM, when they start, and when they have saved.
+    sigterm_marker=$(mktemp -u)
+    export DECENT_STARTED_MARKER=$sigterm_marker.started
+    export DECENT_SAVED_MARKER=$sigterm_marker.saved
+    trap 'rm -f "$sigterm_marker" "$DECENT_STARTED_MARKER" "$DECENT_SAVED_MARKER"' EXIT
+
+    is_near_limit=no
+    is_terminated=no # The job is out of time, canceled or preempted, and SIGKILL follows soon.
+    is_requeued=no
+    trap 'is_near_limit=yes; stop_workers' USR1
+    # If scontrol fails in this trap, the script goes on, and tries again once the workers have exited.
+    trap 'is_terminated=yes; stop_workers; requeue_if_due running || is_requeued=no' TERM
+
+    cd "$SLURM_SUBMIT_DIR" # Even with --chdir, train.py and relative paths are found from here.
+    host=$(find_rendezvous_host)
+    port=$((20000 + SLURM_JOB_ID % 10000)) # One port per job, below Linux's ephemeral range.
+
+    [ "${SLURM_GPUS_PER_NODE:-}" != 0 ] || unset SLURM_GPUS_PER_NODE # 0 means that another option requests the GPUs.
+    export PATH # If --export has left it out, the nodes get bash's default.
+    export TORCH_ELASTIC_SHUTDOWN_TIMEOUT="${TORCH_ELASTIC_SHUTDOWN_TIMEOUT:-300}" # Seconds for the workers to save.
+    export NCCL_IB_TIMEOUT="${NCCL_IB_TIMEOUT:-23}" # InfiniBand then retries for 4 minutes in an outage, instead of 30 s.
+    choose_python "$torchrun"
+
+    # If one node fails, the whole job fails. The static rendezvous has no heartbeats that could time out in an outage.
+    # Some versions of srun do not inherit sbatch's --cpus-per-task. All inherit its --export, which may withhold variables.
+    srun --nodes="$SLURM_JOB_NUM_NODES" --ntasks="$SLURM_JOB_NUM_NODES" --ntasks-per-node=1 --kill-on-bad-exit=1 \
+        ${SLURM_CPUS_PER_TASK:+"--cpus-per-task=$SLURM_CPUS_PER_TASK"} --export=ALL \
+        bash -c "$(declare -f signal_workers stop_workers wait_for_exit run_node); run_node \"\$@\"" run_node \
+        "$sigterm_marker" "$torchrun" --nnodes="$SLURM_JOB_NUM_NODES" \
+        --rdzv_id="$SLURM_JOB_ID" --rdzv_backend=static --rdzv_endpoint="$host:$port" \
+        train.py "$@" &
+
+    exit_code=0
+    wait_for_exit $! || exit_code=$?
+    requeue_if_due "$exit_code"
+    exit "$exit_code"
+}
+
+# Bash reads a script while it runs it. Since main() exits, nothing is read after this line, so the file may be replaced.
+main "$@"
