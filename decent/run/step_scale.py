@@ -6,7 +6,7 @@ docs/method.md#step-scale has the evidence for the rule.
 """
 
 from collections.abc import Generator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from typing import Any
 
 from torch.optim import Optimizer
@@ -35,6 +35,25 @@ def auto_step_scale(batch_sizes: Sequence[float], n_fragments: int, *, streams: 
     return round(min(n_workers ** (1 / 4), limit), 2)
 
 
+@contextmanager
+def scaled_group(group: dict[str, Any], factor: float) -> Generator[None]:
+    """Scale an optimizer's parameter group during the block. What the optimizer changes meanwhile stays changed."""
+    original = {key: group[key] for key in ("lr", "weight_decay") if key in group}
+    scaled = _scale(original, factor)
+    group.update(scaled)
+
+    try:
+        yield
+    finally:
+        changed = {key: group[key] for key in scaled if group[key] != scaled[key]}
+        group.update(original)  # Scaling these back would add a rounding error in every step.
+        group.update(_scale(changed, 1 / factor))
+
+
+def _scale(settings: dict[str, float], factor: float) -> dict[str, float]:
+    return {key: value * factor if key == "lr" else value / factor for key, value in settings.items()}
+
+
 class StepScale:
     """Applies train.step_scale. All ranks know the weights and the fragments, so "auto" needs no communication."""
 
@@ -48,26 +67,17 @@ class StepScale:
     def applied_to(self, optimizer: Optimizer) -> Generator[None]:
         """Multiply the learning rates by the factor during the block, and divide the weight decays by it.
 
-        Outside the block, the groups have their configured values, so no checkpoint holds a scaled one.
+        Outside the block, the groups have unscaled values, so no checkpoint holds a scaled one.
         """
         factor = self._find_factor()
-        if factor is None:
-            yield
-            return
-        self._report(factor)
+        if factor is not None:
+            self._report(factor)
 
-        groups = [group for group in optimizer.param_groups if self._scales(group)]
-        originals = [{key: group[key] for key in ("lr", "weight_decay") if key in group} for group in groups]
-        for group in groups:
-            group["lr"] = group["lr"] * factor
-            if "weight_decay" in group:
-                group["weight_decay"] = group["weight_decay"] / factor
-
-        try:
+        with ExitStack() as stack:
+            if factor is not None and factor != 1:
+                for group in filter(self._scales, optimizer.param_groups):
+                    stack.enter_context(scaled_group(group, factor))
             yield
-        finally:
-            for group, original in zip(groups, originals, strict=True):
-                group.update(original)
 
     def _find_factor(self) -> float | None:
         """Return this step's factor, or None in the first two steps of fragments = "auto", which has yet to choose."""

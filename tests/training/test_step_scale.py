@@ -8,6 +8,7 @@ import pytest
 
 from tests.support.ailments import on_ranks, simulate_compute
 from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
+from tests.support.faults import as_source
 from tests.support.friends import Friends
 from tests.support.samples import FILES, write_corpus
 
@@ -38,6 +39,27 @@ def test_factor_of_two_equals_twice_the_rate_with_half_the_decay(launcher, optim
     assert "Step scale: updates are 2 times as long" in scaled.errors[0]
 
 
+def halve_the_decay_in_every_step():
+    import sys
+
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    def halve(optimizer, *_):
+        print(f"decay={max(group['weight_decay'] for group in optimizer.param_groups)}", file=sys.stderr)
+        for group in optimizer.param_groups:
+            group["weight_decay"] /= 2
+
+    register_optimizer_step_post_hook(halve)
+
+
+@pytest.mark.parametrize("factor", [1, 1.41])
+def test_optimizer_keeps_its_changes_to_its_own_groups(launcher, factor):
+    keys = (f"train.step_scale={factor}", "train.optim.weight_decay=0.1", "train.n_steps=3")
+    screen = launcher.run(*keys, first=as_source(halve_the_decay_in_every_step), code=0).errors[0]
+    decays = [factor * float(decay) for decay in re.findall(r"^decay=(.*)", screen, re.MULTILINE)]
+    assert decays == pytest.approx([0.1, 0.05, 0.025])
+
+
 def test_auto_spares_the_token_embedding(launcher):
     keys = ("train.n_steps=1", "train.lr_schedule.warmup_steps=0")
     auto, plain, scaled = (
@@ -59,10 +81,12 @@ def test_auto_spares_the_token_embedding(launcher):
         (("train.backend=diloco", "train.outer_every=3"), 2, 1),
         (("train.island_size=2",), 4, 1.19),
         (("train.shares=[7,1]",), 2, 1.06),
+        (("train.fragments=6",), 2, 1),
+        ((*STREAMING, "train.fragments=6"), 2, 1.19),
         ((*STREAMING, "train.fragments=16", "train.n_steps=16"), 2, 1),
         ((*STREAMING, "train.fragments=auto", "train.n_steps=3"), 1, 1),
     ],
-    ids=["alone", "ddp", "adamw", "blocking", "islands", "unequal", "many fragments", "auto fragments"],
+    ids=["alone", "ddp", "adamw", "blocking", "islands", "unequal", "gossip in 6", "streaming in 6", "in 16", "auto"],
 )
 def test_auto_follows_the_method_and_the_workers(launcher, keys, n, factor):
     assert chosen_factors(launcher.run(*AUTO, *keys, n=n, code=0).errors[0]) == [factor]
