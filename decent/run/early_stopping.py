@@ -14,7 +14,9 @@ from decent.run.reporting import advice
 from decent.run.reporting.run_log import RunLog
 from decent.run.weights.best_model import Score
 
-MIN_LOSS_SCALE = 2**-14  # float16's smallest normal number. With a lower scale, the loss's own gradient underflows.
+MIN_LOSS_SCALE = 1  # With a lower scale, most gradients underflow, and the scaler needs 2,000 steps to double it.
+_INITIAL_LOSS_SCALE = 2.0**16  # GradScaler's default
+_COLLAPSE_RATIO = 16  # A sound run halves its scale once or twice before the scaler doubles it again.
 
 
 @dataclass
@@ -40,19 +42,33 @@ class EarlyStopping:
 
 
 class LossScaleWatch:
-    """Fails a float16 run whose gradients stay NaN. The scaler would skip all updates, and halve its scale forever."""
+    """Fails a float16 run whose gradients stay NaN. The scaler would skip all updates, and halve its scale forever.
+
+    While the scale is falling, or is far below the level at which it last grew, checkpoints do not count as sound. So
+    they displace no earlier ones, and no advice names them. A resumed run does not know that level, and assumes that
+    it is at least the initial scale.
+    """
 
     def __init__(self, log: RunLog, scaler: GradScaler, first_step: int) -> None:
         self._log = log
         self._scaler = scaler
         self._scale = scaler.get_scale()  # at the last check
+        self._sound_scale = max(self._scale, _INITIAL_LOSS_SCALE)
         self._checked_step = first_step
         self._last_update = first_step  # a step that has updated the parameters, and may have been the last to do so
 
     def check(self, step: int) -> None:
         """Raise NonFiniteLoss if the scale has collapsed, unless train.stop_on_nan is false. This waits for the GPU."""
-        scale = self._scaler.get_scale()
         n_steps = step - self._checked_step
+        if n_steps == 0:
+            return
+
+        scale = self._scaler.get_scale()
+        if scale > self._scale:
+            self._sound_scale = scale
+        is_falling = scale < self._scale
+        self._log.alarm.scale_is_collapsing = is_falling or scale <= self._sound_scale / _COLLAPSE_RATIO
+
         n_skipped = round(math.log2(self._scale / scale)) if scale else n_steps  # Each skip halves the scale.
         if n_skipped < n_steps:
             self._last_update = step - max(0, n_skipped)

@@ -89,10 +89,31 @@ def test_float16_run_that_skips_all_updates_fails_and_leads_back(launcher, tmp_p
     keys = ("train.amp=float16", f"train.backend={backend}", "train.n_steps=90", "log.eval_interval=20")
     nans = on_ranks([1], spoil_gradients, steps=range(25, 99))
     failed = run_in(tmp_path, launcher, *keys, "log.keep_checkpoints=9", n=2, first=nans, code=1)
-    assert "at every loss scale up to step 60" in failed.errors[0].splitlines()[-1]
+    assert "at every loss scale up to step 50" in failed.errors[0].splitlines()[-1]
 
     [overrides] = advised_overrides(failed.errors[0])
     assert resumed_step(run_in(tmp_path, launcher, *keys, *overrides, "train.n_steps=21", n=2, code=0).errors[0]) == 20
+
+
+BURSTS = [step for first in range(22, 200, 10) for step in range(first, first + 4)]  # Each divides the scale by 16.
+
+
+@pytest.mark.parametrize("steps", [range(22, 200), BURSTS], ids=["in one piece", "in bursts"])
+@pytest.mark.parametrize("is_interrupted", [False, True], ids=["one process", "resumed"])
+def test_checkpoints_of_a_collapsing_scale_are_not_advised_and_displace_none(launcher, tmp_path, steps, is_interrupted):
+    keys = ("train.amp=float16", "train.n_steps=200", "log.eval_interval=200", "log.checkpoint_interval=5")
+    nans = on_ranks([0], spoil_gradients, steps=steps)
+    if is_interrupted:
+        run_in(tmp_path, launcher, *keys, "train.n_steps=35", first=nans, code=0)
+
+    failed = run_in(tmp_path, launcher, *keys, first=nans, code=1)
+    assert f"checkpoint={failed.dir}/checkpoint/step-000000020" in advised_overrides(failed.errors[0])[-1]
+
+
+def test_float16_run_fails_although_its_gradients_recover_at_a_scale_below_one(launcher):
+    keys = ("train.amp=float16", "train.n_steps=60", "log.eval_interval=60")
+    failed = launcher.run(*keys, first=on_ranks([0], spoil_gradients, steps=range(11, 29)), code=1)
+    assert "loss scale" in failed.errors[0].splitlines()[-1]
 
 
 def test_float16_run_that_skips_all_updates_goes_on_if_it_must(launcher):
