@@ -10,7 +10,7 @@ from decent.files.atomic import LINES, append_line, log_write_errors, new_file
 class LineFile:
     """Appends lines in a background thread, so that training continues while the file system stalls.
 
-    Nodes that seem to have disks of their own may still share a bucket, if their caches hide that for long. All of them
+    Nodes whose mounts seem to be separate may still share a bucket, if their caches hide that for long. All of them
     then write the same file, and each may find the others' lines in it, or lose its own. So each of these writers
     keeps the file's contents in memory, and restores them whenever the file's size is not what it expects.
 
@@ -45,11 +45,13 @@ class LineFile:
             append_line(self._path, text)
             return
 
-        expected_bytes = len(self._contents)
+        is_as_we_left_it = self._read_size() == len(self._contents)
         self._contents += f"{text}\n".encode()
-        if self._read_size() == expected_bytes:
+        if is_as_we_left_it:
             append_line(self._path, text)
-        if self._read_size() != len(self._contents):
+
+        has_our_contents = self._read_size() == len(self._contents)
+        if not has_our_contents:
             with new_file(self._path) as file:
                 file.write(self._contents)
 

@@ -29,6 +29,8 @@ TRAINED_HERE = "trained_with_decent"  # The key in config.json that marks the ex
 _SAFETENSORS_PATTERNS = (WEIGHTS, "model-*-of-*.safetensors")
 _PICKLE_PATTERNS = ("pytorch_model.bin", "pytorch_model-*-of-*.bin")
 _HUB_NAME = re.compile(r"[\w-][\w.-]*(/[\w-][\w.-]*)?")
+_HUB_URL = re.compile(r"(https?://(www\.)?(huggingface|hf)\.co/|hf://)(?P<path>[^?#]*)", re.IGNORECASE)
+_PAGE_OF_A_MODEL = re.compile(r"/(tree|blob|resolve)/.*")
 
 # Files that are incomplete without the others in their directory.
 _PARTS_OF_A_DIRECTORY = (CONFIG, "tokenizer.json", "tokenizer_config.json", "vocab.json", "merges.txt")
@@ -40,6 +42,7 @@ def find_model(source: str, *, only: Sequence[str] = ()) -> Path:
     Args:
         only: the names of the files to download. By default, these are the weights and all that describes them.
     """
+    _require_no_hub_url(source)
     require_no_url(source, "the model")
     path = Path(os.path.expanduser(source))
     require_no_broken_link(path)
@@ -49,6 +52,16 @@ def find_model(source: str, *, only: Sequence[str] = ()) -> Path:
     path.stat()  # Report a missing file as missing, not as damaged.
     is_part_of_weights = path in list_weight_files(path.parent) and not _is_bare_state_dict(path)
     return path.parent if is_part_of_weights or path.name in _PARTS_OF_A_DIRECTORY else path
+
+
+def _require_no_hub_url(source: str) -> None:
+    """Raise a ValueError for the address of a model's web page, or of one of its files."""
+    url = _HUB_URL.match(source)
+    if url is None or os.path.exists(source):
+        return
+
+    name = "/".join(_PAGE_OF_A_MODEL.sub("", url["path"]).strip("/").split("/")[:2])
+    raise ValueError(f"the model {url[0]} is a URL: pass its name on the Hub instead, {name or 'OWNER/MODEL'}")
 
 
 def _download_with_weights(name: str) -> Path:

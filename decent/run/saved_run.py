@@ -95,8 +95,10 @@ def explain_unfinished_twin(cfg: Config) -> str | None:
 
 def _without_name(settings: Table) -> Table:
     """Return the settings without log.run_name, which a run gets when it is resumed."""
-    log_settings = {key: value for key, value in settings.get("log", {}).items() if key != "run_name"}
-    return {**settings, "log": log_settings}
+    log_settings = settings.get("log")
+    if not isinstance(log_settings, dict):  # The config.toml is another program's.
+        return settings
+    return {**settings, "log": {key: value for key, value in log_settings.items() if key != "run_name"}}
 
 
 def keep_finished_model(run_dir: Path, *, first_step: int, trains: bool) -> None:

@@ -13,6 +13,7 @@ import re
 import time
 import uuid
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 from decent.files.atomic import make_directory
@@ -38,16 +39,29 @@ def is_on_fuse(path: Path) -> bool:
     return next(types, "").partition(".")[0] == "fuse"
 
 
-def shares_first_bucket(world: World, log_dir: Path) -> bool:
-    """Return whether this rank writes to rank 0's log_dir through another mount. A collective that leaves nothing."""
+def with_shared_buckets(world: World, log_dir: Path, *, probes: bool) -> World:
+    """Return the world with shares_first_bucket and may_share_records filled in. A collective that leaves no file.
+
+    Args:
+        probes: whether to look for rank 0's markers, which takes up to N_LOOKS seconds.
+    """
     if not world.has_other_disks:
-        return False
+        return world
 
-    may_share = world.is_writer and is_on_fuse(log_dir)
-    first_may_share, *others_may_share = world.all_gather(may_share)
-    if not first_may_share or not any(others_may_share):
-        return False
+    writes_to_mount = world.is_writer and is_on_fuse(log_dir)
+    mount_writers = world.all_gather(writes_to_mount)
+    may_share_first_bucket = mount_writers[0] and sum(mount_writers) > 1
 
+    if probes and may_share_first_bucket:
+        sees_first_bucket = _probe_first_bucket(world, log_dir, takes_part=writes_to_mount)
+        world = replace(world, shares_first_bucket=sees_first_bucket)
+        mount_writers = world.all_gather(writes_to_mount and not sees_first_bucket)
+
+    return replace(world, may_share_records=mount_writers[world.rank] and sum(mount_writers) > 1)
+
+
+def _probe_first_bucket(world: World, log_dir: Path, *, takes_part: bool) -> bool:
+    """Return whether this rank sees what rank 0 writes to its log_dir. A collective."""
     existed = log_dir.exists()
     probe = child(log_dir, f".{world.first(uuid.uuid4().hex)}")
     directories = [probe / str(number) for number in range(N_LOOKS)]
@@ -55,14 +69,20 @@ def shares_first_bucket(world: World, log_dir: Path) -> bool:
         _leave_markers(directories)
     world.barrier()
 
-    sees_marker = may_share and world.rank != 0 and _wait_for_marker(directories)
+    sees_marker = False
+    if takes_part and world.rank != 0:
+        sees_marker = _wait_for_marker(directories)
     world.barrier()
 
-    if may_share:
+    if takes_part:
+        created = [*directories, probe]
+        if not existed:
+            created.append(log_dir)
+
         for directory in directories:
             with suppress(OSError):
                 (directory / _MARKER).unlink(missing_ok=True)
-        for directory in [*directories, probe] if existed else [*directories, probe, log_dir]:
+        for directory in created:
             with suppress(OSError):
                 directory.rmdir()
     return sees_marker

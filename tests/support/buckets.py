@@ -36,11 +36,16 @@ def mount_without_cache(append_errno):
     builtins.open = io.open = open_file
 
 
-def hide_shared_directory():
-    """Make each rank believe that it has a disk of its own, as a mount without an exclusive mkdir does."""
-    from decent.run import lock, start
+def hide_shared_directory(n_looks):
+    """Make each rank believe that it has a mount of its own, as one without an exclusive mkdir does.
+
+    With 0 looks for rank 0's marker, the mount's cache hides the other nodes for good.
+    """
+    from decent.run import lock, shared_bucket, start
 
     start.find_sharers = lambda world, log_dir: (world.rank,)
+    shared_bucket.is_on_fuse = lambda path: True
+    shared_bucket.N_LOOKS = n_looks
     lock.RENEW_S = 0.02
     lock._VERIFY_S = 0.02
 

@@ -1,6 +1,7 @@
 """Runs on real mounts of one bucket, through rclone and an S3 server on loopback."""
 
 import json
+import re
 from contextlib import ExitStack, suppress
 
 import pytest
@@ -9,13 +10,18 @@ import torch
 from tests.support.buckets import serve_bucket
 from tests.support.checkpoints import steps_saved
 from tests.support.faults import CRASH, at_call, slow_forward
-from tests.support.launcher import EVALUATION, Run, timeless, wait_until
+from tests.support.launcher import EVALUATION, ROOT, Run, timeless, wait_until
 from tests.unit.data.commands import run_script
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.fault]
 
 KEYS = ("log.run_name=run", "train.n_steps=30")
 CACHES = {"no cache": (), "cache": ("--vfs-cache-mode=writes",)}
+
+
+def read_documented_options():
+    [options] = re.findall(r"rclone mount \S+ \S+ --daemon (.*)", (ROOT / "docs/machines.md").read_text())
+    return options.split()
 
 
 @pytest.fixture
@@ -58,7 +64,7 @@ def test_killed_run_on_two_nodes_resumes_on_fresh_mounts(launcher, bucket, cache
 
 @pytest.mark.parametrize("cache", CACHES)
 def test_second_run_is_refused_on_the_same_mount_and_on_another(launcher, bucket, tmp_path, cache):
-    options = (*CACHES[cache], "--dir-cache-time=5s")
+    options = read_documented_options() if cache == "cache" else ("--dir-cache-time=5s",)
     endless = ("log.run_name=run", "train.n_steps=100000", "log.eval_interval=100000")
     owner = bucket.objects / "log/run/owner.json"
 

@@ -6,7 +6,7 @@ import os
 import pytest
 
 from tests.support.buckets import fail_once, hide_shared_directory, mount_without_cache
-from tests.support.checkpoints import SAVING, rewind, run_in, steps_saved
+from tests.support.checkpoints import SAVING, rewind, run_in, run_on_disks, steps_saved
 from tests.support.faults import as_source, on_rank, slow_forward
 from tests.support.launcher import EVALUATION, assert_refused, timeless
 
@@ -30,13 +30,44 @@ def test_run_saves_and_resumes_on_a_mount_without_a_cache(launcher, tmp_path, ap
 
 
 def test_nodes_that_cannot_tell_that_they_share_a_directory_record_each_evaluation_once(launcher, tmp_path):
-    first = as_source(hide_shared_directory) + slow_forward(sequence_s=0.005)
+    first = as_source(hide_shared_directory, 0) + slow_forward(sequence_s=0.005)
     keys = (*SAVING, "train.lr_schedule.name=constant")
     run_in(tmp_path, launcher, *keys, "train.n_steps=10", n=2, nodes=2, first=first, code=0)
     run = run_in(tmp_path, launcher, *keys, n=2, nodes=2, first=first)
 
     assert timeless(run) == timeless(launcher.run(*keys, n=2, nodes=2))
     assert logged_evaluations(run) == [5, 10, 12]
+
+
+def append_own_lines():
+    """Make rank 0 add a line to the log and to the metrics in every evaluation, as an edited train.py might."""
+    import json
+
+    from decent.run.job import Run
+
+    def save_if_best(run, step, *args, original=Run.save_if_best):
+        if run.world.rank == 0:
+            for name in ("train.log", "metrics.jsonl"):
+                with open(run.directory / name, "a") as file:
+                    print(json.dumps({"step": step, "own line": True}), file=file)
+        return original(run, step, *args)
+
+    Run.save_if_best = save_if_best
+
+
+def count_own_lines(run):
+    return [(run.dir / name).read_text().count("own line") for name in ("train.log", "metrics.jsonl")]
+
+
+def test_users_lines_stay_on_local_disks(launcher, tmp_path):
+    first, _ = run_on_disks(launcher, [tmp_path / "a", tmp_path / "b"], first=as_source(append_own_lines), code=0)
+    assert count_own_lines(first) == [3, 3]
+
+
+def test_nodes_that_find_their_shared_bucket_leave_the_records_to_the_first(launcher):
+    run = launcher.run(n=2, nodes=2, first=as_source(hide_shared_directory, 3) + as_source(append_own_lines), code=0)
+    assert logged_evaluations(run) == [5, 10, 12]
+    assert count_own_lines(run) == [3, 3]
 
 
 @pytest.mark.parametrize(
@@ -70,3 +101,25 @@ def test_run_that_an_earlier_version_has_put_into_a_directory_named_s3_resumes(l
     copy = f"import shutil; shutil.copytree({str(earlier.dir)!r}, 's3:/bucket/run')"
     run = launcher.run(*SAVING, "log_dir=s3://bucket", first=copy, code=0)
     assert "Resumed from" in run.errors[0]
+
+
+@pytest.mark.parametrize("url", ["s3://other/runs", "s3://bucket/other"])
+def test_directory_named_s3_lets_no_other_url_pass(launcher, url):
+    run = launcher.run(f"log_dir={url}", first="import os; os.makedirs('s3:/bucket/runs/trial')")
+    assert_refused(run, url, "mount")
+
+
+@pytest.mark.parametrize(
+    ("url", "name"),
+    [
+        ("https://huggingface.co/openai-community/gpt2", "openai-community/gpt2"),
+        ("https://hf.co/openai-community/gpt2/resolve/main/model.safetensors?token=secret", "openai-community/gpt2"),
+        ("https://huggingface.co/gpt2/tree/main", "gpt2"),
+        ("hf://openai-community/gpt2", "openai-community/gpt2"),
+    ],
+)
+def test_url_on_the_hub_is_refused_with_the_models_name(launcher, url, name):
+    line = launcher.run(f"init_from={url}", env={"HF_HUB_OFFLINE": "1"}).error_line()
+    assert line.endswith(f" {name}")
+    assert "mount" not in line
+    assert "secret" not in line

@@ -7,7 +7,7 @@ import time
 import pytest
 
 from tests.support.checkpoints import SAVING, rewind, run_in
-from tests.support.faults import at_call, send_signal
+from tests.support.faults import as_source, at_call, send_signal
 from tests.support.launcher import timeless
 
 pytestmark = pytest.mark.extended
@@ -73,6 +73,37 @@ def test_unnamed_run_names_an_unfinished_one_with_its_settings(launcher, tmp_pat
     assert "Resumed from" in attempt("", warning.split()[-1], code=0)
     assert json.loads((earlier / "metrics.jsonl").read_text().splitlines()[-1])["step"] == 12
     assert "unfinished" not in attempt("", code=0)
+
+
+@pytest.mark.parametrize("text", [b'log = "info"', b"log = [1]\ntrain = 3", b"[[log]]", b"\xff\xfe", b"not = = TOML"])
+def test_another_programs_configuration_in_log_dir_is_left_alone(launcher, tmp_path, text):
+    paths = [tmp_path / "config.toml", tmp_path / "5/config.toml"]
+    (tmp_path / "5").mkdir()
+    for path in paths:
+        path.write_bytes(text)
+
+    launcher.run(f"log_dir={tmp_path}", "train.n_steps=3", code=0)
+    assert [path.read_bytes() for path in paths] == [text, text]
+
+
+def limit_container(n_cores):
+    """Imitate a container with a CPU quota on a host with 64 cores, and print the threads that torch is given."""
+    import sys
+
+    import torch
+
+    from decent.run.hardware import device
+
+    device.container_cores = lambda: n_cores
+    device.environment_sets_threads = lambda: False
+    device._THREADS_AT_IMPORT = 64
+    torch.get_num_threads = lambda: 64
+    torch.set_num_threads = lambda n: print(f"threads={n}", file=sys.stderr)
+
+
+def test_workers_of_a_node_divide_their_containers_cores(launcher):
+    run = launcher.run("train.n_steps=3", n=4, nodes=2, first=as_source(limit_container, 6), code=0)
+    assert all("threads=3\n" in screen for screen in run.errors)
 
 
 def test_slurm_job_learns_whether_an_attempt_has_started_and_saved(launcher, tmp_path):
