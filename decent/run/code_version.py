@@ -13,7 +13,8 @@ from decent.files.packages import project_version
 from decent.ranks.launch import Note, Notes
 from decent.ranks.world import World
 from decent.run.checkpoint.format import Code
-from decent.run.elastic import PROGRAM_PACKAGES, find_source, hash_sources
+from decent.run.elastic import PROGRAM_PACKAGES
+from decent.run.sources import find_source, hash_sources
 
 _PROGRAM_PATHS = ("train.py", *PROGRAM_PACKAGES, *(f"{name}.py" for name in PROGRAM_PACKAGES))
 

@@ -1,0 +1,52 @@
+"""Finding the source files of the running program, and hashing them."""
+
+import ast
+import hashlib
+import os
+from collections.abc import Iterable
+from pathlib import Path
+from types import ModuleType
+
+_SPELLING_FIELDS = {"kind", "type_comment", "type_ignores"}  # such as the u in front of a string
+
+
+def find_source(module: ModuleType) -> Path:
+    """Return the file from which a module was loaded. Under `decent join` that is a copy, which __file__ omits."""
+    loaded_path = getattr(module.__loader__, "path", "")
+    return Path(loaded_path if os.path.isfile(loaded_path) else str(module.__file__))
+
+
+def hash_sources(files: Iterable[Path]) -> str:
+    """Return a hash that ignores paths and line endings, so that a checkout and an installed package agree."""
+    contents = {file.read_bytes().replace(b"\r\n", b"\n") for file in files}
+    return hashlib.sha256(b"".join(sorted(contents))).hexdigest()[:16]
+
+
+def hash_syntax(source: bytes) -> str:
+    """Return a hash of Python code that ignores comments, docstrings, formatting and the version of Python.
+
+    Saved models hold such hashes, so the result must never change.
+    """
+    return hashlib.sha256(_serialize(ast.parse(source)).encode()).hexdigest()[:16]
+
+
+def _serialize(value: object) -> str:
+    """Return a syntax tree as text. Unlike ast.dump, this omits all empty fields, of which new versions add some."""
+    if isinstance(value, list):
+        return f"[{','.join(_serialize(item) for item in value if not _has_no_effect(item))}]"
+    if not isinstance(value, ast.AST):
+        return ascii(value)  # repr depends on the version of Unicode.
+
+    fields = {name: field for name, field in ast.iter_fields(value) if name not in _SPELLING_FIELDS}
+    if isinstance(value, ast.JoinedStr):  # Some versions put empty strings between the parts of an f-string.
+        fields["values"] = [part for part in value.values if not (isinstance(part, ast.Constant) and part.value == "")]
+
+    texts = {name: _serialize(field) for name, field in sorted(fields.items())}
+    arguments = [f"{name}={text}" for name, text in texts.items() if text not in ("None", "[]")]
+    return f"{type(value).__name__}({','.join(arguments)})"
+
+
+def _has_no_effect(node: object) -> bool:
+    """Return whether a node is a docstring, or another statement that can stand in for one: `pass` or `...`."""
+    is_bare_constant = isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
+    return is_bare_constant or isinstance(node, ast.Pass)
