@@ -1,47 +1,74 @@
 """Carrying out a start: putting what resume.py has read into the model and the optimizer. starts.py has the kinds."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+from typing import NamedTuple
 
 from loguru import logger
-from torch.optim import Optimizer
+from torch import Tensor, nn
 
-from decent.backend import Backend, nothing_in_flight
+from decent.backend import Backend, InFlight, nothing_in_flight
+from decent.models.positions import UNUSED_POSITIONS
+from decent.ranks.collectives import synchronize_
 from decent.ranks.world import World
 from decent.replica.rejoining import as_rejoinable
 from decent.run import Config
 from decent.run.checkpoint import handover, legacy, transfer
+from decent.run.checkpoint.optimizer_state import OptimizerState, PositionsDiffer, StateDict
 from decent.run.checkpoint.resume import continues_steps
 from decent.run.checkpoint.starts import ExactStart, HandoverStart, MeanStart, Start
+from decent.run.checkpoint.storage import map_tensors
 from decent.run.hardware.device import set_rng_states
 from decent.run.hardware.load_balance import rescale
 from decent.run.hardware.micro_batch import Measurements
 from decent.run.interfaces import Stateful
 
+Parts = Mapping[str, Stateful | OptimizerState]
 
-def load_start_(
-    start: Start, model: Backend, parts: Mapping[str, Stateful], *, world: World, cfg: Config
-) -> Measurements:
+_MAX_LISTED_NAMES = 5
+
+
+class _ModelChange(NamedTuple):
+    """How a model differs from the saved one. A backend's saved flat buffers fit only if it does not."""
+
+    new_names: list[str]  # of parameters and buffers
+    is_reordered: bool
+
+
+def load_start_(start: Start, model: Backend, parts: Parts, *, world: World, cfg: Config) -> Measurements:
     """Load a start into the model and the parts, and return this rank's measurements, if they hold. A collective."""
     saved = start.saved
     continues = continues_steps(saved, cfg)
     step = saved.step if continues else 0
     measurements: Measurements = {}
 
-    if "model" in start.state:
-        model.module.load_state_dict(start.state["model"])
-    if continues:
-        _load_parts_(start, parts, optimizer=cfg.train.optim.name)
+    # The ranks compare their findings, because in a handover they load different files, or none.
+    change = None
+    try:
+        change = _load_model_(start, model.module)
+        if continues:
+            _load_parts_(start, parts, optimizer=cfg.train.optim.name)
+    except ValueError as error:
+        world.agree_on_errors(str(error))  # This raises, here and in the other ranks' next collective.
+    change = world.first(change)
+
+    if isinstance(start, ExactStart):
+        measurements = _load_per_rank_state_(start, model, world, cfg)
 
     match start:
-        case ExactStart():
-            measurements = _load_per_rank_state_(start, model, world, cfg)
+        case ExactStart() if not change:
             in_flight = legacy.translate_exchange(start.state["in_flight"], cfg)
             model.resume_exchange({**in_flight, "step": step})
         case MeanStart():
             _log_mean(start, world, cfg)
             model.resume_exchange(nothing_in_flight(step))
         case HandoverStart():
-            _hand_over_(start, model, world, cfg)
+            in_flight = InFlight() if change else start.state.get("in_flight", InFlight())
+            _hand_over_(start, model, in_flight, world=world, cfg=cfg)
+
+    if change:
+        _log_change(saved.path, change)
+        _restart_from_mean_(model, change.new_names, step)
 
     if continues:
         n_steps = cfg.train.n_steps
@@ -50,21 +77,91 @@ def load_start_(
     return measurements
 
 
-def _load_parts_(start: Start, parts: Mapping[str, Stateful], *, optimizer: str) -> None:
+def _load_model_(start: Start, module: nn.Module) -> _ModelChange | None:
+    """Load a start's weights, if it has any, and return how the model has changed since, or None."""
+    if "model" not in start.state:
+        return None
+
+    misfit = f"{start.saved.path} does not fit this model"
+    advice = "use the code that saved it, which its train.log names, or start a new run"
+    try:
+        missing, unexpected = module.load_state_dict(start.state["model"], strict=False)
+    except RuntimeError as error:
+        reason = " ".join(str(error).split())
+        raise ValueError(f"{misfit} ({reason}): {advice}") from None
+
+    if unexpected:
+        raise ValueError(f"{misfit}, which has no {_list_some(unexpected)}: {advice}")
+    if UNUSED_POSITIONS in missing:  # These have no initial values.
+        raise ValueError(f"{misfit}, which needs {UNUSED_POSITIONS}: {advice}")
+
+    shared_names = dict(module.named_parameters()).keys() & start.state["model"].keys()
+    saved_order = [name for name in start.state["model"] if name in shared_names]
+    order = [name for name in module.state_dict() if name in shared_names]
+    is_reordered = order != saved_order
+    return _ModelChange(missing, is_reordered) if missing or is_reordered else None
+
+
+def _load_parts_(start: Start, parts: Parts, *, optimizer: str) -> None:
     saved = start.saved
     saved_optimizer = saved.about["optimizer"]
 
     for name, part in parts.items():
+        if name not in start.state["parts"]:
+            logger.info(f'{saved.path} was saved without "{name}", which starts with a fresh state')
+            continue
+
         part_state = start.state["parts"][name]
         if not part_state:  # A disabled gradient scaler saves nothing, and a newcomer gets no optimizer state.
             continue
 
-        if not isinstance(part, Optimizer):
+        if not isinstance(part, OptimizerState):
             part.load_state_dict(part_state)
         elif saved_optimizer == optimizer:
-            part.load_state_dict({**part_state, "param_groups": part.state_dict()["param_groups"]})
+            _load_optimizer_(part, part_state, name=name, path=saved.path)
         else:
             logger.info(f"{saved.path} was saved with {saved_optimizer}, so {optimizer} starts with a fresh state")
+
+
+def _load_optimizer_(optimizer: OptimizerState, state: StateDict, *, name: str, path: Path) -> None:
+    try:
+        fresh_names = optimizer.load_(state)
+    except PositionsDiffer as error:
+        raise ValueError(
+            f'{path} was saved by a version that knew the parameters of "{name}" only by position, and {error}: '
+            "train one step with the earlier groups, which saves their names, or start from its weights with init_from"
+        ) from None
+
+    if fresh_names:
+        logger.info(f'{path}: "{name}" starts with a fresh state for {_list_some(fresh_names)}')
+
+
+def _log_change(path: Path, change: _ModelChange) -> None:
+    if change.new_names:
+        logger.warning(
+            f"{path} was saved without {_list_some(change.new_names)}: "
+            "all workers start from the mean of their models, with the initial values for what is new"
+        )
+    else:
+        logger.info(f"{path} has the parameters in another order: all workers start from the mean of their models")
+
+
+def _list_some(names: Sequence[str]) -> str:
+    listed = ", ".join(names[:_MAX_LISTED_NAMES])
+    n_others = len(names) - _MAX_LISTED_NAMES
+    return f"{listed} and {n_others} more" if n_others > 0 else listed
+
+
+def _restart_from_mean_(model: Backend, new_names: Sequence[str], step: int) -> None:
+    """Give all ranks the same model, with rank 0's values for its new tensors, and start the backend. A collective."""
+    module = model.module
+    state = module.state_dict()
+    synchronize_([state[name] for name in new_names if isinstance(state[name], Tensor)])
+
+    with model.averaged():
+        mean = map_tensors(lambda tensor: tensor.to("cpu", copy=True), module.state_dict())
+    module.load_state_dict(mean)
+    model.resume_exchange(nothing_in_flight(step))
 
 
 def _load_per_rank_state_(start: ExactStart, model: Backend, world: World, cfg: Config) -> Measurements:
@@ -78,10 +175,9 @@ def _load_per_rank_state_(start: ExactStart, model: Backend, world: World, cfg: 
     return measurements
 
 
-def _hand_over_(start: HandoverStart, model: Backend, world: World, cfg: Config) -> None:
+def _hand_over_(start: HandoverStart, model: Backend, in_flight: InFlight, *, world: World, cfg: Config) -> None:
     """Send the model to the ranks that have none, and let the backend continue among the new members."""
     backend = as_rejoinable(model)
-    in_flight = start.state.get("in_flight", {})
 
     if world.rank in start.handover.receivers:
         logger.info(

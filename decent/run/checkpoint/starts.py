@@ -21,6 +21,9 @@ resume.read_start() chooses the kind, and Checkpoints.load() carries it out. The
                 receiver, all ranks of streaming round the global parameters to bfloat16, and drop the outer momentum.
 
 A run may also branch off another backend's checkpoint. That is a Mean of which only the parameters are used, at step 0.
+
+If the model has gained a parameter or has reordered them, the backend's saved state does not fit it. The ranks then
+average the models that they have loaded, and the backend begins as after a Mean. They keep their optimizer states.
 """
 
 from typing import NamedTuple

@@ -4,4 +4,5 @@ best_model.py     best_model.pth
 pretrained.py     finding and reading a model for init_from and the scripts
 nanogpt.py        reading nanoGPT's checkpoints
 architecture.py   checking that such a model computes what ours does
+model_code.py     noticing that a run's model was trained with other code
 """

@@ -21,10 +21,11 @@ from decent.files.atomic import MODELS, WRITER, flush, is_disk_full, log_write_e
 from decent.files.free_path import find_free_path
 from decent.ranks.world import World
 from decent.run import Config
-from decent.run.checkpoint.format import DataPosition
+from decent.run.checkpoint.format import DataPosition, ModelCode
 from decent.run.checkpoint.storage import copy_for_writer
 from decent.run.evaluation_setup import Setup, list_changes
 from decent.run.interfaces import LanguageModel
+from decent.run.weights.model_code import identify_model_code
 
 FILE_NAME = "best_model.pth"
 
@@ -40,6 +41,7 @@ class BestModelFile(TypedDict):
     model_config: dict[str, Any]
     context_length: int
     tokenizer: dict[str, bytes]  # a custom tokenizer's files by name, because people copy this file alone
+    model_code: NotRequired[ModelCode]
     data_position: NotRequired[DataPosition]
     evaluation_setup: NotRequired[Setup]
     scored: NotRequired[Scored]  # Without this key, it is the mean.
@@ -106,6 +108,7 @@ class BestModel:
         self._cfg = cfg
         self.path = run_dir / FILE_NAME
         self._gpt = gpt
+        self._model_code = identify_model_code(type(gpt))
         self._setup: Setup = {}
         self.score: Score | None = None
         self._pending_write: futures.Future[None] | None = None
@@ -167,6 +170,8 @@ class BestModel:
             "context_length": self._cfg.train.context_length,
             "tokenizer": {file.name: file.read_bytes() for file in self.path.parent.glob("tokenizer*.json")},
         }
+        if self._model_code:
+            best["model_code"] = self._model_code
         if self._setup:
             best["evaluation_setup"] = self._setup
         if position:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 import torch
+from loguru import logger
 from torch import Tensor
 
 from decent.errors import first_line
@@ -20,8 +21,10 @@ from decent.models.facts import ARCHITECTURES, GPT2Architecture, Sizes, describe
 from decent.models.positions import UNUSED_POSITIONS, join_positions
 from decent.models.weights import Weights
 from decent.run import Config
+from decent.run.checkpoint.format import ModelCode
 from decent.run.checkpoint.storage import list_checkpoints, read_index, read_mean_model
 from decent.run.weights.architecture import names_activation, require_usable_weights
+from decent.run.weights.model_code import explain_other_code
 from decent.run.weights.nanogpt import find_settings, normalize_names, read_checkpoint
 
 SIZES = GPT2Architecture.HF_SIZES
@@ -40,6 +43,7 @@ class SavedModel(NamedTuple):
     read_weights: Callable[[], Weights]
     assumptions: tuple[str, ...] = ()  # Lines for the log about what its files leave open, or what may surprise.
     description: str = ""  # the file, step and loss of a model that train.py has saved
+    code: ModelCode | None = None  # with which train.py has trained it, if its file says so
 
 
 class _Model(Protocol):
@@ -85,10 +89,15 @@ def _complete(sizes: Sizes, cfg: Config) -> Sizes:
     return {key: value for key, value in defaults if key != "dropout"} | sizes | derived_sizes
 
 
-def load_first_weights_(gpt: _Model, cfg: Config, dataset: _Dataset) -> tuple[str, ...]:
+def load_first_weights_(
+    gpt: _Model, cfg: Config, dataset: _Dataset, *, warn: Callable[[str], None] = logger.warning
+) -> tuple[str, ...]:
     """Load the weights of cfg.init_from into `gpt`, after checking their sizes and the dataset's tokenizer.
 
     Return lines for the log about what had to be assumed, and about what the run changes.
+
+    Args:
+        warn: is called with one line if the weights were trained with other code than that of `gpt`.
     """
     path = find_model(cfg.init_from)
     saved = read_model(path)
@@ -101,6 +110,10 @@ def load_first_weights_(gpt: _Model, cfg: Config, dataset: _Dataset) -> tuple[st
     except RuntimeError as error:
         reason = " ".join(str(error).split())
         raise ValueError(f'init_from = "{cfg.init_from}": the weights cannot be loaded: {reason}') from None
+
+    warning = explain_other_code(f'init_from = "{cfg.init_from}"', saved.code, type(gpt))
+    if warning:
+        warn(warning)
 
     n_kept = _count_positions(sizes_of(cfg), gpt.state_dict())
     return *saved.assumptions, *_describe_changes(saved.sizes, cfg, n_kept)
@@ -204,7 +217,8 @@ def _read_run_checkpoint(path: Path) -> SavedModel:
     model = _with_all_positions(saved.about["model"], lambda: read_mean_model(saved))
 
     warnings = (f"{path} is from step 0, so this run has not trained it",) if saved.step == 0 else ()
-    return model._replace(assumptions=warnings, description=f"{path}, step {saved.step:,}")
+    description = f"{path}, step {saved.step:,}"
+    return model._replace(assumptions=warnings, description=description, code=saved.about.get("model_code"))
 
 
 def _read_best_model(path: Path, saved: dict[str, Any]) -> SavedModel:
@@ -220,7 +234,7 @@ def _read_best_model(path: Path, saved: dict[str, Any]) -> SavedModel:
         description += f" ({_SCORED[saved['scored']]})"
 
     warnings = (_explain_untrained(path),) if saved["step"] == 0 else ()
-    return model._replace(assumptions=warnings, description=description)
+    return model._replace(assumptions=warnings, description=description, code=saved.get("model_code"))
 
 
 def _explain_untrained(best_model: Path) -> str:

@@ -1,0 +1,213 @@
+"""An optimizer's state_dict that still loads after its settings or its parameter groups have changed.
+
+torch knows a parameter only by its position, and keeps both settings and state in a group: `betas` beside a step count.
+So each saved group gets the two entries of format.GroupRecord:
+
+    parameter_names   A parameter gets the state that was saved under its name.
+    initial_values    An entry gets its saved value, unless the optimizer was built with another one than last time.
+
+The second rule needs no knowledge of the optimizer. A step count begins at 0 in both processes, so it continues. A
+constructor argument that the user has edited begins at another value, so it stays. The keys of the configuration always
+stay, because a loop may derive a schedule from them after the checkpoint has been loaded.
+"""
+
+from collections import Counter
+from collections.abc import Collection, Mapping, Sequence
+from itertools import accumulate, chain, repeat
+from typing import Any, NamedTuple
+
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+from decent.run.checkpoint.format import GroupRecord
+from decent.run.checkpoint.storage import map_tensors
+
+StateDict = dict[str, Any]
+Group = dict[str, Any]  # In a state_dict, its "params" are the keys of the parameters' states.
+
+_PARAMETER_LISTS = {"params", "param_names"}  # torch's own
+
+
+class PositionsDiffer(ValueError):
+    """A state has no names, and its positions do not fit the optimizer's groups."""
+
+
+class _SavedParameter(NamedTuple):
+    key: int  # of its state
+    group: Group
+
+
+class OptimizerState:
+    """Saves and loads an optimizer's state by name. Create it before the optimizer's first step.
+
+    Args:
+        modules: those that may own the optimizer's parameters, by the prefix for their names.
+        settings: the entries of a group that always keep their current values.
+    """
+
+    def __init__(self, optimizer: Optimizer, modules: Mapping[str, nn.Module], *, settings: Collection[str]) -> None:
+        self._optimizer = optimizer
+        self._modules = modules
+        self._settings = settings
+        self._initial_values = [_describe_values(group) for group in optimizer.param_groups]
+
+    def state_dict(self) -> StateDict:
+        state_dict = self._optimizer.state_dict()
+        if "param_groups" not in state_dict:  # A wrapper around other optimizers may have a layout of its own.
+            return state_dict
+
+        initial_values = chain(self._initial_values, repeat({}))  # A loop may have added groups.
+        groups = [
+            {**group, **GroupRecord(parameter_names=names, initial_values=values)}
+            for group, names, values in zip(
+                state_dict["param_groups"], self._list_names(), initial_values, strict=False
+            )
+        ]
+        return {**state_dict, "param_groups": groups}
+
+    def load_(self, saved: StateDict) -> list[str]:
+        """Load a state, and return the names of the parameters that start fresh. Raises PositionsDiffer."""
+        if "param_groups" not in saved:
+            self._optimizer.load_state_dict(saved)
+            return []
+
+        current = self._optimizer.state_dict()
+        names_by_group = self._list_names()
+        saved_groups = saved["param_groups"]
+        saved_state = saved.get("state", {})
+        has_names = all("parameter_names" in group for group in saved_groups)
+        if not has_names:
+            saved_groups = self._name_by_position(saved_groups, saved_state)
+        saved_parameters = _index_by_name(saved_groups)
+
+        # Some optimizers create state in their constructor, or keep some that belongs to no parameter.
+        state = dict(current.get("state", {}))
+        state |= {key: value for key, value in saved_state.items() if not isinstance(key, int)}
+
+        groups = []
+        fresh_names = []
+        for position, (group, names) in enumerate(zip(current["param_groups"], names_by_group, strict=False)):
+            earlier_groups = []
+            for key, name in zip(group["params"], names, strict=False):
+                earlier = saved_parameters.get(name)
+                if earlier is None or (has_names and _has_other_rule(group, earlier.group)):
+                    fresh_names.append(name)
+                    continue
+
+                earlier_groups.append(earlier.group)
+                if earlier.key in saved_state:
+                    state[key] = saved_state[earlier.key]
+
+            predecessor = earlier_groups[0] if earlier_groups else _match_empty_group(group, saved_groups, position)
+            groups.append(self._continue_group(group, predecessor))
+
+        self._optimizer.load_state_dict({**saved, "state": state, "param_groups": groups})
+        return fresh_names
+
+    def _list_parameters(self) -> list[Tensor]:
+        return [p for group in self._optimizer.param_groups for p in group["params"]]
+
+    def _list_names(self) -> list[list[str]]:
+        """Return the names of each group's parameters. A tensor outside the modules is named after its place."""
+        known = _name_parameters(self._modules)
+
+        names_by_group = []
+        for number, group in enumerate(self._optimizer.param_groups):
+            unnamed = [p for p in group["params"] if p not in known]
+            places = {p: f"tensor {i + 1} of {len(unnamed)} in group {number}" for i, p in enumerate(unnamed)}
+            names_by_group.append([known.get(p) or places[p] for p in group["params"]])
+        return names_by_group
+
+    def _name_by_position(self, saved_groups: list[Group], saved_state: Mapping[int, StateDict]) -> list[Group]:
+        """Return groups that version 0.9 or earlier has saved, with the names that are at their positions today."""
+        sizes = [len(group["params"]) for group in self._optimizer.param_groups]
+        saved_sizes = [len(group["params"]) for group in saved_groups]
+        keys = [key for group in saved_groups for key in group["params"]]
+        states = [saved_state.get(key, {}) for key in keys]
+
+        if not any(states):  # No parameter has been updated, so none can get another's state.
+            return [{**group, "params": [], "parameter_names": []} for group in saved_groups]
+        if not _are_pieces(sizes, saved_sizes):
+            raise PositionsDiffer(f"its groups have {saved_sizes} parameters, and this run's have {sizes}")
+        if _are_reordered(self._list_parameters(), states):
+            raise PositionsDiffer("its parameters are in another order than this run's")
+
+        names = chain.from_iterable(self._list_names())
+        return [{**group, "parameter_names": [next(names) for _ in group["params"]]} for group in saved_groups]
+
+    def _continue_group(self, group: Group, saved: Group) -> Group:
+        """Return a group with the saved values of all entries but the settings, and those that were built otherwise."""
+        values = _describe_values(group)
+        saved_values = saved.get("initial_values", {})
+        keys = saved.keys() - _PARAMETER_LISTS - GroupRecord.__required_keys__
+
+        continued = dict(group)
+        for key in sorted(keys):
+            is_setting = key in self._settings and key in group
+            has_same_start = values.get(key) == saved_values.get(key)  # It may be missing in both.
+            if has_same_start and not is_setting:
+                continued[key] = self._to_device(saved[key], like=group.get(key))
+        return continued
+
+    def _to_device(self, value: object, *, like: object) -> object:
+        """Return a saved entry with its tensors on the device of the current one, or else of the parameters."""
+
+        def move(tensor: Tensor) -> Tensor:
+            return tensor.to(like.device if isinstance(like, Tensor) else self._list_parameters()[0].device)
+
+        return map_tensors(move, value)
+
+
+def _describe_values(group: Group) -> dict[str, str]:
+    """Return a group's entries as text, which neither an update in place nor a mean of several states can change."""
+    return {key: repr(map_tensors(Tensor.cpu, value)) for key, value in group.items() if key not in _PARAMETER_LISTS}
+
+
+def _name_parameters(modules: Mapping[str, nn.Module]) -> dict[Tensor, str]:
+    """Return each parameter's first name. That in the state_dict is preferred, because it omits wrapper modules."""
+    names: dict[Tensor, str] = {}
+    for prefix, module in modules.items():
+        for name, value in (*module.state_dict(keep_vars=True).items(), *module.named_parameters()):
+            if isinstance(value, nn.Parameter):
+                names.setdefault(value, prefix + name)
+    return names
+
+
+def _index_by_name(saved_groups: Sequence[Group]) -> dict[str, _SavedParameter]:
+    return {
+        name: _SavedParameter(key, group)
+        for group in saved_groups
+        for key, name in zip(group["params"], group["parameter_names"], strict=False)
+    }
+
+
+def _has_other_rule(group: Group, saved: Group) -> bool:
+    """Return whether a parameter has moved to or from the hidden matrices, whose state means something else."""
+    return group.get("hidden", False) != saved.get("hidden", False)
+
+
+def _match_empty_group(group: Group, saved_groups: Sequence[Group], position: int) -> Group:
+    """Return the saved group at a position, if that or the current one is empty, and otherwise {}.
+
+    Prodigy, for example, reads its state from the first group, which a frozen token embedding leaves empty.
+    """
+    if position >= len(saved_groups):
+        return {}
+    saved = saved_groups[position]
+    return {} if group["params"] and saved["params"] else saved
+
+
+def _are_pieces(sizes: Sequence[int], saved_sizes: Sequence[int]) -> bool:
+    """Return whether groups of these sizes result from splitting the saved ones, or from leaving them as they are."""
+    ends = {0, *accumulate(sizes)}
+    return sum(sizes) == sum(saved_sizes) and ends.issuperset(accumulate(saved_sizes))
+
+
+def _are_reordered(parameters: Sequence[Tensor], states: Sequence[StateDict]) -> bool:
+    """Return whether some moment has the shapes of all parameters, but in another order."""
+    shapes = [p.shape for p in parameters]
+    for key in states[0]:
+        saved_shapes = [getattr(state.get(key), "shape", None) for state in states]
+        if saved_shapes != shapes and Counter(saved_shapes) == Counter(shapes):
+            return True
+    return False

@@ -1,0 +1,129 @@
+"""The commands warn if, and only if, a model was trained with other code."""
+
+import importlib.util
+import sys
+
+import pytest
+import torch
+
+from decent.models.llama import Llama
+from decent.run.sources import hash_syntax
+from decent.run.weights.model_code import explain_other_code, identify_model_code
+from model import GPT
+from scripts import evaluate, export_hf, sample
+from tests.support.launcher import ROOT
+from tests.support.models import save_model
+from tests.support.samples import FILES
+
+SOURCE = '''"""A module."""
+class Layer:
+    """A layer."""
+    def forward(self, x, *, n=None):
+        return {**x, "a": f"{x!r:>{n}} \\U0001fae8"}  # a comment
+'''
+RESTYLED = """
+class Layer():
+
+    def forward(
+        self, x, *, n = None,
+    ):
+        '''Another docstring.'''
+        return ({**x, u'a': f'{x!r:>{n}}' ' \\U0001fae8'})
+"""
+GELU = 'F.gelu(x, approximate="tanh")'
+
+
+@pytest.fixture
+def import_class(tmp_path, monkeypatch):
+    """Provide a function that writes a module, and returns a class of it."""
+
+    def call(module_name, source, class_name="GPT"):
+        path = tmp_path / f"{module_name}.py"
+        path.write_text(source)
+        spec = importlib.util.spec_from_file_location(module_name, path)
+        module = importlib.util.module_from_spec(spec)
+        monkeypatch.setitem(sys.modules, module_name, module)
+        spec.loader.exec_module(module)
+        return getattr(module, class_name)
+
+    return call
+
+
+def edit_activation(activation):
+    return (ROOT / "model.py").read_text().replace(GELU, activation)
+
+
+def warns(*, trained, current):
+    return explain_other_code("run", identify_model_code(trained), current) is not None
+
+
+@pytest.mark.parametrize("source", [SOURCE, SOURCE.replace("\n", "\r\n"), RESTYLED], ids=["plain", "CRLF", "restyled"])
+def test_hash_is_the_same_in_every_style_and_version_of_python(source):
+    assert hash_syntax(source.encode()) == "6fb97abbaedb7054"
+
+
+@pytest.mark.parametrize(("old", "new"), [("n=None", "n"), ("None", "0"), ('"a"', '"b"'), ("!r", ""), ("*, ", "")])
+def test_hash_follows_every_edit(old, new):
+    assert hash_syntax(SOURCE.replace(old, new).encode()) != hash_syntax(SOURCE.encode())
+
+
+@pytest.mark.parametrize("model_class", [GPT, Llama])
+def test_shipped_models_are_listed(model_class):
+    code = identify_model_code(model_class)
+    assert code["is_shipped"], f"for a release, add {code['hash']} to SHIPPED_HASHES; for your own variant, do not"
+
+
+@pytest.mark.parametrize("commit", ["c57b9ca", "c15d797"])
+def test_unedited_model_py_of_an_earlier_release_counts_as_todays(import_class, commit):
+    earlier = import_class("earlier", (FILES / commit / "model.py").read_text())
+    assert not warns(trained=earlier, current=GPT)
+    assert not warns(trained=GPT, current=earlier)
+
+
+def test_model_of_a_later_release_counts_as_todays():
+    assert explain_other_code("run", {"hash": "0123456789abcdef", "is_shipped": True}, GPT) is None
+
+
+def test_edit_is_noticed_in_both_directions(import_class):
+    relu = import_class("relu", edit_activation("F.relu(x)"))
+    commented = import_class("commented", edit_activation("F.relu(x)  # a comment"))
+    silu = import_class("silu", edit_activation("F.silu(x)"))
+
+    assert warns(trained=GPT, current=relu)
+    assert warns(trained=relu, current=GPT)
+    assert warns(trained=relu, current=silu)
+    assert not warns(trained=relu, current=commented)
+
+
+def test_edited_llama_is_noticed(import_class):
+    source = (ROOT / "decent/models/llama.py").read_text().replace("F.silu", "F.relu")
+    assert warns(trained=import_class("edited_llama", source, "Llama"), current=Llama)
+
+
+def test_subclass_has_the_code_of_its_base_too(import_class):
+    subclass = "import base\nclass GPT(base.GPT): ...\n"
+    import_class("base", edit_activation(GELU))
+    saved = identify_model_code(import_class("derived", subclass))
+    assert explain_other_code("run", saved, GPT)
+
+    import_class("base", edit_activation("F.relu(x)"))
+    assert explain_other_code("run", saved, import_class("derived", subclass))
+
+
+def test_class_without_a_file_is_unknown():
+    assert identify_model_code(type("Typed", (GPT,), {"__module__": "builtins"})) is None
+    assert identify_model_code(torch.nn.Linear) is None
+
+
+@pytest.mark.parametrize(("command", "argument"), [(sample, "--tokens=1"), (evaluate, "a.txt"), (export_hf, "hf")])
+def test_commands_warn_in_one_line_and_succeed(tmp_path, monkeypatch, capsys, command, argument):
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "a.txt").write_text("The rain falls.")
+    path = tmp_path / "best_model.pth"
+    save_model(path, vocab_size=50257)
+    variant = {"step": 5, "model_code": {"hash": "0123456789abcdef", "is_shipped": False}}
+    torch.save(torch.load(path, weights_only=True) | variant, path)
+
+    assert command.main([str(path), argument]) == 0
+    (warning,) = [line for line in capsys.readouterr().err.splitlines() if line.startswith("warning")]
+    assert "model.py" in warning
