@@ -1,5 +1,6 @@
 """Runs of a researcher's copy, with another optimizer, other parameter groups, or another model."""
 
+import json
 import shutil
 
 import pytest
@@ -205,6 +206,34 @@ def test_handover_keeps_the_state_by_name(launcher, tmp_path, keys):
     for rank in (0, 1):
         assert_equal(edited.states_at_start(rank), without_first_block(plain.states_at_start(rank)))
     assert_equal(edited.weights_at_start(2), edited.weights_at_start(0))
+
+
+@pytest.mark.parametrize(
+    ("case", "n", "edits"),
+    [("run", 2, []), ("variant", 1, [RELU, *register("schedulefree.AdamWScheduleFree")])],
+    ids=["shipped", "state in the groups"],
+)
+def test_run_of_57d9c1e0_continues_as_it_would_have(launcher, tmp_path, case, n, edits):
+    write_corpus(tmp_path / "data")
+    sample = shutil.copytree(FILES / "57d9c1e0" / case, tmp_path / "log/run")
+    expected = json.loads((sample / "metrics.jsonl").read_text().splitlines()[-1])
+
+    options = {"config": sample / "config.toml", **Copy(tmp_path / "copy", *edits).options}
+    run = run_in(tmp_path / "log", launcher, f"data_dir={tmp_path}/data", n=n, code=0, **options)
+    assert lines_with(run, "step-000000006: step 6")
+    assert run.metrics[-1]["val_loss"] == pytest.approx(expected["val_loss"], rel=1e-5)
+
+
+def test_checkpoint_of_57d9c1e0_gives_its_state_by_name(launcher, tmp_path):
+    write_corpus(tmp_path / "data")
+    sample = FILES / "57d9c1e0/run"
+    overrides = (f"data_dir={tmp_path}/data", f"checkpoint={sample}")
+
+    plain = Copy(tmp_path / "plain")
+    frozen = Copy(tmp_path / "frozen", FREEZE)
+    for copy in (plain, frozen):
+        launcher.run(*overrides, config=sample / "config.toml", code=0, **copy.options)
+    assert_equal(frozen.states_at_start(), without_first_block(plain.states_at_start()))
 
 
 def test_checkpoint_without_names_is_refused_for_other_groups(launcher, tmp_path):

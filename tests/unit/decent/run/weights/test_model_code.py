@@ -9,6 +9,7 @@ import torch
 from decent.models.llama import Llama
 from decent.run.sources import hash_syntax
 from decent.run.weights.model_code import explain_other_code, identify_model_code
+from decent.run.weights.pretrained import read_model
 from model import GPT
 from scripts import evaluate, export_hf, sample
 from tests.support.launcher import ROOT
@@ -93,6 +94,19 @@ def test_edit_is_noticed_in_both_directions(import_class):
     assert warns(trained=relu, current=GPT)
     assert warns(trained=relu, current=silu)
     assert not warns(trained=relu, current=commented)
+
+
+@pytest.mark.parametrize("source", ["best_model.pth", "checkpoint"])
+def test_stored_models_match_only_the_code_that_trained_them(import_class, source):
+    relu = import_class("relu", (FILES / "57d9c1e0/variant/model.py").read_text())
+
+    def list_warnings(run):
+        code = read_model(FILES / run / source).code
+        return [explain_other_code(run, code, model_class) is not None for model_class in (GPT, relu)]
+
+    assert list_warnings("57d9c1e0/run") == [False, True]
+    assert list_warnings("57d9c1e0/variant") == [True, False]
+    assert list_warnings("c57b9ca/shares") == [False, False]  # It records no code.
 
 
 def test_edited_llama_is_noticed(import_class):
