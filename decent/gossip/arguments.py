@@ -19,6 +19,7 @@ class Arguments(NamedTuple):
     topology: Topology
     requested: Setting
     seed: int
+    find_unused_parameters: bool
 
     @property
     def first_codec(self) -> CommDtype:
@@ -36,6 +37,7 @@ class Arguments(NamedTuple):
             "fragments": self.requested.gossip_every,
             "island_size": self.topology.island_size,
             "seed": self.seed,
+            "find_unused_parameters": self.find_unused_parameters,
         }
 
 
@@ -49,6 +51,7 @@ def parse_arguments(
     island_size: int,
     shares: tuple[int, ...],
     seed: int,
+    find_unused_parameters: bool,
 ) -> Arguments:
     """Return DecentDP's arguments, or raise a TypeError or a ValueError. A collective."""
     if not isinstance(topology, str | None):
@@ -67,7 +70,9 @@ def parse_arguments(
     except ValueError as error:  # It names a key of the TOML files, which is an argument here.
         raise type(error)(str(error).removeprefix("train.")) from None
 
-    args = Arguments(built, requested, seed)
+    args = Arguments(
+        topology=built, requested=requested, seed=seed, find_unused_parameters=bool(find_unused_parameters)
+    )
     require_sendable(args.topology_for(args.first_codec), args.first_codec)
     return args
 

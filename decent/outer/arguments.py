@@ -30,6 +30,7 @@ class Arguments(NamedTuple):
     momentum: float | None
     int8: bool
     exempt_small: bool
+    find_unused_parameters: bool
 
 
 def parse_arguments(
@@ -43,6 +44,7 @@ def parse_arguments(
     fragments: int | Literal["auto"],
     island_size: int,
     exempt_small: bool,
+    find_unused_parameters: bool,
 ) -> Arguments:
     """Return DiLoCo's arguments, or raise a ValueError."""
     every = parse_count("every", every)
@@ -71,6 +73,7 @@ def parse_arguments(
         momentum=None if momentum is None else float(momentum),
         int8=not streaming and parsed_dtype in (torch.int8, "auto"),
         exempt_small=bool(exempt_small),
+        find_unused_parameters=bool(find_unused_parameters),
     )
 
 
