@@ -3,6 +3,7 @@
 from contextlib import nullcontext
 from itertools import product
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -11,6 +12,8 @@ from decent import AllReduceDP, DecentDP, DiLoCo
 from decent.errors import SetupError
 from tests.multirank.own_loop import raises_naming
 from tests.multirank.workers import in_workers
+
+pytestmark = pytest.mark.extended
 
 N_EXPERTS = 6
 ISLAND_SIZE = 2
