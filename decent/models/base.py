@@ -60,11 +60,23 @@ class LanguageModel(nn.Module):
 
     def flops_per_token(self) -> int:
         """Return the FLOPs per token of a forward and backward pass (Chowdhery et al. 2022, PaLM, appendix B)."""
-        N = self.num_params()
+        N = self._count_multiplied_params()
         L = len(self.h)
         C = self.wte.embedding_dim  # The paper writes this as H Q: heads times head dimension.
         T = self.context_length
         return 6 * N + 12 * L * C * T
+
+    def _count_multiplied_params(self) -> int:
+        """Return the number of parameters without lookup tables, but with the output layer. Idle experts count too."""
+        tables = {layer.weight for layer in self.modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag)}
+        multiplied = set(self.parameters()) - tables
+
+        # An untied output layer has the shape of `wte`, and stands outside the blocks.
+        outside_blocks = multiplied - set(self.h.parameters())
+        is_untied = any(p.shape == self.wte.weight.shape for p in outside_blocks)
+        if not is_untied:
+            multiplied.add(self.wte.weight)
+        return sum(p.numel() for p in multiplied)
 
     @torch.no_grad()
     def loss_in_chunks(self, idx: Tensor, targets: Tensor, chunk_length: int = 1024) -> tuple[None, Tensor]:
