@@ -18,7 +18,7 @@ earlier, so they have a whole forward and backward pass to arrive. decent.Decent
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.nn.utils import parameters_to_vector, vector_to_parameters
+from torch.nn.utils import parameters_to_vector
 
 from decent.topology import Topology, build_topology
 from optim import AccumAdamW
@@ -35,7 +35,7 @@ class PlainGossip(nn.Module):
         self.topology = topology
         self.step = 0
         self.terms: list[tuple[float, Tensor]] = []  # W[i,j] and x_j, for this worker and its peers
-        self.in_flight: list[dist.Work | None] = []
+        self.in_flight: list[dist.Work] = []
 
         for p in module.parameters():  # All workers start from rank 0's weights.
             dist.broadcast(p.detach(), src=0)
@@ -51,23 +51,35 @@ class PlainGossip(nn.Module):
         x_i = parameters_to_vector(self.parameters()).detach()
 
         self.terms = [(w[i, i], x_i)]
+        messages = []
         for j in range(dist.get_world_size()):
             if j != i and w[j, i] > 0:
-                self.in_flight.append(dist.isend(x_i, dst=j))
+                messages.append(dist.P2POp(dist.isend, x_i, j))
             if j != i and w[i, j] > 0:
                 x_j = torch.empty_like(x_i)
-                self.in_flight.append(dist.irecv(x_j, src=j))
+                messages.append(dist.P2POp(dist.irecv, x_j, j))
                 self.terms.append((w[i, j], x_j))
+
+        # One batch, because NCCL runs separate calls in order: two peers that both send first would wait forever.
+        if messages:
+            self.in_flight = dist.batch_isend_irecv(messages)
 
     def mix(self) -> None:
         """Wait for the exchange in flight, and replace the parameters with the weighted average."""
-        for work in filter(None, self.in_flight):
+        for work in self.in_flight:
             work.wait()
         self.in_flight = []
 
-        if self.terms:  # Nothing has been sent before the first step.
-            average = torch.stack([x_j * w_ij for w_ij, x_j in self.terms]).sum(dim=0)
-            vector_to_parameters(average, self.parameters())
+        if not self.terms:  # Nothing has been sent before the first step.
+            return
+
+        average = torch.zeros_like(self.terms[0][1])
+        for w_ij, x_j in self.terms:
+            average += x_j * w_ij
+
+        sizes = [p.numel() for p in self.parameters()]
+        for p, values in zip(self.parameters(), average.split(sizes), strict=True):
+            p.detach().copy_(values.view_as(p))
 
 
 def main() -> None:

@@ -14,7 +14,7 @@ from tests.null_gpu.cluster import values
 from tests.null_gpu.cluster.traces import find_faults, list_groups, read_traces
 from tests.null_gpu.driver import A100
 from tests.support.checkpoints import run_in, saved_states
-from tests.support.launcher import ROOT, Run
+from tests.support.launcher import ROOT, TRAIN_PY, Run
 
 GOSSIP = ROOT / "config/decent-gpt2-small.toml"
 DDP = ROOT / "config/gpt2-small.toml"
@@ -44,7 +44,9 @@ class Launch(NamedTuple):
         return [call for trace in self.traces for group in list_groups(trace) for call in group]
 
 
-def launch(launcher, place, config, *overrides, n=4, nodes=1, gpus, first="", codes=None, is_sound=True):
+def launch(
+    launcher, place, config, *overrides, n=4, nodes=1, gpus, first="", codes=None, is_sound=True, train_py=TRAIN_PY
+):
     """Train in place/run, or resume there, and check the exit codes and the traces.
 
     Args:
@@ -69,6 +71,7 @@ def launch(launcher, place, config, *overrides, n=4, nodes=1, gpus, first="", co
         nodes=nodes,
         env=environment,
         first=f"from {__name__} import set_up_worker; set_up_worker({gpus})\n{first}",
+        train_py=train_py,
         timeout_s=TIMEOUT_S,
     )
     shutil.rmtree(directory / "wire")

@@ -9,6 +9,7 @@ from tests.null_gpu.cluster.launches import DDP, GOSSIP, ISLANDS, N_STEPS, TIMEO
 from tests.null_gpu.cluster.traces import find_faults
 from tests.support.checkpoints import assert_equal, steps_saved
 from tests.support.faults import CRASH, at_call, is_rank, send_signal
+from tests.support.plain_train import PLAIN_TRAIN_PY, assert_same_training
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(3 * TIMEOUT_S)]
 
@@ -52,6 +53,13 @@ def test_gossip_on_the_papers_sixteen_gpus_gives_the_parameters_of_cpus(cluster_
     assert "alternating-exp-ring" in on_gpus.run.errors[0]
     assert_close(on_gpus, on_cpus)
     assert_equal(on_gpus.parameters, on_cpus.parameters)
+
+
+@pytest.mark.parametrize("config", [GOSSIP, DDP], ids=["gossip", "ddp"])
+def test_plain_train_gives_the_parameters_of_train_py_on_cpus(cluster_launcher, tmp_path, config):
+    plain = launch(cluster_launcher, tmp_path, config, train_py=PLAIN_TRAIN_PY, **TWO_BY_TWO)
+    assert_same_training(plain.run, launch_on_cpus(cluster_launcher, config, nodes=2).run)
+    assert any(">" in call.key for call in plain.nccl_calls) == (config == GOSSIP)  # a message between two ranks
 
 
 def test_islands_give_the_parameters_of_cpus(cluster_launcher, tmp_path):
