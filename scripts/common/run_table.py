@@ -5,12 +5,13 @@ from math import isfinite, nan
 from statistics import fmean, stdev
 from typing import NamedTuple
 
+from scripts.common.run_differences import METHOD, Settings, format_setting, list_differences, list_worker_counts
 from scripts.common.run_files import RunFiles, read_recorded_facts
 
 Row = dict[str, str]
 
-# These settings name the method.
-METHOD = ("train.backend", "train.optim.name")
+# The column "method" shows these settings.
+_IN_METHOD_COLUMN = (*METHOD, "train.streaming")
 
 # Users' scripts find a row by either spelling of its backend.
 _BACKEND_CELLS = {"DDP": "DDP (pytorchddp)", "DiLoCo": "DiLoCo (diloco)"}
@@ -42,12 +43,28 @@ def make_table(runs: list[RunFiles]) -> list[Row]:
     """Return a row for each run, and then one for each group of runs that differ only in their seeds."""
     times_s = [run.evaluations[-1].get("total_train_time_s", 0) for run in runs if run.evaluations]
     time_column = _HOURS if max(times_s, default=0) >= _HOURS.unit_s else _MINUTES
+    differences = list_differences(runs)
 
     rows = [_make_row(name_directory(run), [run], time_column) for run in runs]
+    cells = [_format_settings([settings]) for settings in differences]
+
     for group in _group_repetitions(runs, _is_same_experiment):
         names = ", ".join(run.directory.resolve().name for run in group)
         rows.append(_make_row(f"mean (sd) of {names}", group, time_column))
+        cells.append(_format_settings([differences[runs.index(run)] for run in group]))
+
+    # This column comes last, because users' scripts count the others.
+    if any(cells):
+        for row, cell in zip(rows, cells, strict=True):
+            row["settings"] = cell
     return rows
+
+
+def _format_settings(by_run: list[Settings]) -> str:
+    """Return the settings that all runs of a row share, apart from the method."""
+    first, *others = by_run
+    shared = [key for key in first if all(settings.get(key) == first[key] for settings in others)]
+    return ", ".join(shorten_name(format_setting(key, first[key])) for key in shared if key not in _IN_METHOD_COLUMN)
 
 
 def _make_row(name: str, runs: list[RunFiles], time_column: _TimeColumn) -> Row:
@@ -124,7 +141,7 @@ def _has_same_setup(a: RunFiles, b: RunFiles) -> bool:
     keys = (a.config.keys() | b.config.keys()) - set(_SEED_AND_PATHS)
     if any(a.config.get(key) != b.config.get(key) for key in keys):
         return False
-    if len(_list_evaluation_sizes([a, b])) > 1:
+    if len(_list_evaluation_sizes([a, b])) > 1 or len(list_worker_counts([a, b])) > 1:
         return False
 
     facts_a = read_recorded_facts(a.directory)

@@ -1,6 +1,8 @@
 """scripts/common/run_table.py: units, means over seeds, and which runs count as comparable."""
 
 import json
+import shutil
+from itertools import product
 from math import nan
 
 import pytest
@@ -8,6 +10,7 @@ import pytest
 from scripts import plot
 from scripts.common.run_files import read_run
 from scripts.common.run_table import find_caveat, make_table
+from tests.support.launcher import ROOT
 from tests.support.run_dirs import write_run
 
 
@@ -92,6 +95,70 @@ def test_recorded_identity_decides_and_else_the_path(tmp_path, setting, recorded
         assert caveat in find_caveat(runs)
     else:
         assert find_caveat(runs) is None
+
+
+def settings_column(runs):
+    return [row.get("settings") for row in make_table(runs)]
+
+
+def test_last_column_names_what_a_sweep_varies(tmp_path):
+    runs = [
+        make_run(tmp_path / f"{lr}-{seed}", f"train.lr_schedule.lr={lr}", f"train.seed={seed}")
+        for lr in (0.1, 0.2)
+        for seed in (1, 2)
+    ]
+    earlier_columns = ["run", "method", "steps", "last val loss", "best val loss", "ms/step", "training minutes"]
+    assert list(make_table(runs)[0]) == [*earlier_columns, "settings"]
+
+    of_runs = ["seed=1, lr=0.1", "seed=2, lr=0.1", "seed=1, lr=0.2", "seed=2, lr=0.2"]
+    assert settings_column(runs) == [*of_runs, "lr=0.1", "lr=0.2"]
+
+
+@pytest.mark.parametrize(
+    ("overrides", "recorded", "cells"),
+    [
+        ("log_dir=elsewhere log.run_name=other", "4 train val", [None, None]),
+        ("data_dir=copy", "4 train val", [None, None]),
+        ("data_dir=other", "4 other val", ["", "data_dir=other"]),
+        ("log_dir=elsewhere", "8 train val", ["workers=4", "workers=8"]),
+        ("log_dir=elsewhere", None, [None, None]),
+        ("train.patience=3", None, ["", "patience=3"]),
+        ("train.backend=pytorchddp", None, [None, None]),
+        ("train.backend=diloco train.streaming=true", None, ["fragments=1", "fragments=auto"]),
+        ("train.optim.name=adamw train.optim.betas=[0.9,0.98] train.optim.momentum=0.5", None, [None, None]),
+    ],
+)
+def test_last_column_has_only_settings_that_matter(tmp_path, overrides, recorded, cells):
+    runs = [
+        make_run(tmp_path / "a", "train.optim.betas=[0.9,0.98]", recorded="4 train val"),
+        make_run(tmp_path / "b", "train.optim.betas=[0.9,0.98]", *overrides.split(), recorded=recorded),
+    ]
+    assert settings_column(runs) == cells
+
+
+def test_legend_tells_every_run_of_a_grid_by_its_settings(tmp_path):
+    grid = list(product((1, 2), (0.1, 0.2), (3, 4)))
+    runs = [
+        make_run(tmp_path / str(i), f"train.seed={seed}", f"train.lr_schedule.lr={lr}", f"model.n_layers={depth}")
+        for i, (seed, lr, depth) in enumerate(grid)
+    ]
+    labels = [f"{i}, seed={seed}, lr={lr}, n_layers={depth}" for i, (seed, lr, depth) in enumerate(grid)]
+    assert plot.label_runs(runs) == labels
+
+
+def test_legend_names_the_workers_beside_other_settings(tmp_path):
+    runs = [
+        make_run(tmp_path / name, f"train.global_batch_size={8 * n}", f"train.lr_schedule.lr={n}", recorded=f"{n} a b")
+        for name, n in (("small", 1), ("large", 2))
+    ]
+    assert plot.label_runs(runs)[1] == "large, global_batch_size=16, lr=2.0, workers=2"
+
+
+def test_runs_of_an_older_version_with_other_workers_are_no_repetitions(tmp_path):
+    runs = [make_run(tmp_path / name, f"train.seed={seed}") for seed, name in enumerate(("islands", "pytorchddp"))]
+    for run in runs:
+        shutil.copytree(ROOT / "tests/files/f12b63c" / run.directory.name / "checkpoint", run.directory / "checkpoint")
+    assert settings_column(runs) == ["seed=0, workers=4", "seed=1, workers=2"]
 
 
 def test_real_runs_on_copies_of_a_dataset_are_repetitions(launcher, tmp_path):
