@@ -7,6 +7,9 @@ from tests.support.launcher import EVALUATION, ROOT
 
 PLAIN_TRAIN_PY = ROOT / "examples/plain_train.py"
 
+# With Adam's usual epsilon, rounding noise in a gradient that is almost zero would cause a full-size step.
+LARGE_EPS = "train.optim.eps=1e-4"
+
 
 def saved_model_path(plain):
     [path] = plain.log_dir.glob("plain-*.pth")
@@ -24,5 +27,5 @@ def assert_same_training(plain, reference):
     mean = {name: torch.stack([model[name] for model in models]).mean(0) for name in models[0]}
 
     saved = torch.load(saved_model_path(plain), map_location="cpu")
-    torch.testing.assert_close(saved["model"], mean, rtol=0, atol=2e-5)
+    torch.testing.assert_close(saved["model"], mean, rtol=0, atol=1e-5)
     torch.testing.assert_close(logged_evaluations(plain), logged_evaluations(reference), rtol=0, atol=1e-5)

@@ -7,7 +7,7 @@ import pytest
 from data.vocabulary import OwnEncoding, keep_encoding
 from scripts import sample
 from tests.support.launcher import ROOT, VOCAB_SIZE, assert_refused
-from tests.support.plain_train import PLAIN_TRAIN_PY, assert_same_training, saved_model_path
+from tests.support.plain_train import LARGE_EPS, PLAIN_TRAIN_PY, assert_same_training, saved_model_path
 
 # Each worker has micro-batches of 3 and 2 sequences, and the run ends between two regular evaluations.
 SCALED_DOWN = f"""
@@ -25,8 +25,8 @@ config.Config = pydantic.create_model("Config", __base__=config.Config, train=(t
 
 
 def assert_equals_train_py(launcher, *overrides, **options):
-    plain = launcher.run(*overrides, train_py=PLAIN_TRAIN_PY, code=0, **options)
-    assert_same_training(plain, launcher.run(*overrides, code=0, **options))
+    plain = launcher.run(*overrides, LARGE_EPS, train_py=PLAIN_TRAIN_PY, code=0, **options)
+    assert_same_training(plain, launcher.run(*overrides, LARGE_EPS, code=0, **options))
 
 
 @pytest.mark.parametrize("name", ["gpt2-small", "decent-gpt2-small"])

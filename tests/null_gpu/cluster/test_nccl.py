@@ -9,7 +9,7 @@ from tests.null_gpu.cluster.launches import DDP, GOSSIP, ISLANDS, N_STEPS, TIMEO
 from tests.null_gpu.cluster.traces import find_faults
 from tests.support.checkpoints import assert_equal, steps_saved
 from tests.support.faults import CRASH, at_call, is_rank, send_signal
-from tests.support.plain_train import PLAIN_TRAIN_PY, assert_same_training
+from tests.support.plain_train import LARGE_EPS, PLAIN_TRAIN_PY, assert_same_training
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(3 * TIMEOUT_S)]
 
@@ -57,8 +57,8 @@ def test_gossip_on_the_papers_sixteen_gpus_gives_the_parameters_of_cpus(cluster_
 
 @pytest.mark.parametrize("config", [GOSSIP, DDP], ids=["gossip", "ddp"])
 def test_plain_train_gives_the_parameters_of_train_py_on_cpus(cluster_launcher, tmp_path, config):
-    plain = launch(cluster_launcher, tmp_path, config, train_py=PLAIN_TRAIN_PY, **TWO_BY_TWO)
-    assert_same_training(plain.run, launch_on_cpus(cluster_launcher, config, nodes=2).run)
+    plain = launch(cluster_launcher, tmp_path, config, LARGE_EPS, train_py=PLAIN_TRAIN_PY, **TWO_BY_TWO)
+    assert_same_training(plain.run, launch_on_cpus(cluster_launcher, config, LARGE_EPS, nodes=2).run)
     assert any(">" in call.key for call in plain.nccl_calls) == (config == GOSSIP)  # a message between two ranks
 
 
