@@ -41,7 +41,7 @@ try:
     if len(sys.argv) < 2:
         raise ValueError("name a TOML file, such as config/decent-gpt2-small.toml")
     cfg = load_config(sys.argv[1], sys.argv[2:])
-    require_supported(cfg)
+    require_supported(cfg)  # Refuse what this file lacks, such as quantization, instead of training without it.
     train = cfg.train
     batch_size = local_batch_size(train.global_batch_size, world_size)
     dataset = TokenDataset(
@@ -60,7 +60,8 @@ try:
     Path(cfg.log_dir).mkdir(parents=True, exist_ok=True)
 except (ValueError, OSError) as error:
     logger.error(error)
-    time.sleep(5 if local_rank else 0)  # torchrun stops all workers when one exits, so the one that logs goes first.
+    if local_rank > 0:  # torchrun stops all workers as soon as one exits, so the one that logs must be the first.
+        time.sleep(5)
     sys.exit(2)
 
 # One GPU per worker, or else the CPU. Mixed precision is bfloat16 on GPUs that have it, and float32 elsewhere.

@@ -69,7 +69,7 @@ class LanguageModel(nn.Module):
     def _count_multiplied_params(self) -> int:
         """Return the number of parameters without lookup tables, but with the output layer. Idle experts count too."""
         tables = {layer.weight for layer in self.modules() if isinstance(layer, nn.Embedding | nn.EmbeddingBag)}
-        multiplied = set(self.parameters()) - tables
+        multiplied: set[Tensor] = {p for p in self.parameters() if p not in tables}
 
         # An untied output layer has the shape of `wte`, and stands outside the blocks.
         outside_blocks = multiplied - set(self.h.parameters())
