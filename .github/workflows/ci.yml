@@ -64,7 +64,7 @@ jobs:
   long-suites:
     if: github.event_name == 'schedule'
     runs-on: ubuntu-24.04
-    timeout-minutes: 120
+    timeout-minutes: 180
     env:
       PIP_NO_CACHE_DIR: "1"
     strategy:

@@ -20,7 +20,7 @@ from tests.combinations.space import (
     n_replicas,
     with_change,
 )
-from tests.combinations.trial import N_CHARACTERS, SOURCE_STEPS, Outcome, Trial
+from tests.combinations.trial import N_CHARACTERS, Outcome, Trial
 from tests.support.launcher import EVALUATION
 
 NEAR = 0.3  # in nats; the loss falls by 0.5 to 1.5 in a run
@@ -111,8 +111,7 @@ def keeps_checkpoints(trial: Trial) -> None:
     case = trial.case
     run = trial.undisturbed
     last_step = run.metrics[-1]["step"]
-    first_step = SOURCE_STEPS if case["source"] == "checkpoint" and case["method"] == "decentdp" else 0
-    steps = range(first_step + 1, last_step + 1)
+    steps = range(trial.first_step + 1, last_step + 1)
 
     permanent = {step for step in steps if step % (case["log.keep_interval"] or math.inf) == 0}
     if case["train.lr_schedule.name"] == "wsd":
@@ -153,6 +152,7 @@ def resumes(trial: Trial) -> None:
     stopped = trial.stopped
     assert "Traceback" not in stopped.stderr, stopped.stderr[-700:]
     assert -signal.SIGALRM not in stopped.codes, "a worker hangs"
+    assert N_STEPS not in stopped.saved_steps, "the run was not stopped"
 
     resumed = trial.run(after=stopped).require_success()
     has_emergency_checkpoint = any(stopped.place.glob("*/run/checkpoint/*-left"))
