@@ -7,6 +7,10 @@ A wait follows from the machine's *cost*: the time for which nobody trained at i
 
 Its first fault is an accident, and so is one after a stay of COST_FACTOR times its cost. After any other, it waits for
 the rest of that time. Either way, the run trains several times as long as this machine makes it stand still.
+
+For example, an entry of 100 s and a drop of 80 s cost 3 minutes. A machine that drops again after a stay of 4 minutes
+waits 5 * 3 - 4 = 11 minutes. A wait lasts at least MIN_WAIT_S, and has no upper limit. A NaN is never an accident.
+The faults are forgotten when the first machine's command ends.
 """
 
 import math

@@ -68,6 +68,8 @@ def observe_variables(script: Path) -> bool:
 
     torch reads many of those when one of its modules is imported, so a spare must then import nothing ahead. An import
     that fails counts too. The answer holds for the whole command, which runs a snapshot of the sources.
+
+    The import runs as rank 0, so a variable that only other ranks set, or that a function sets later, goes unnoticed.
     """
     observer = Path(__file__).with_name("observer.py")
     command = [sys.executable, *python_arguments(observer), str(script)]

@@ -76,11 +76,21 @@ def test_name_of_an_earlier_page_still_prints_a_page(capsys, name):
         ("experiments#loss-spikes", "## Loss spikes"),
         ("laptops#apples-gpu", "# Getting started"),
         ("internet#taking-over", "### Taking over"),
+        ("join#files", "## The run directory"),  # The security page has an unrelated section of that name.
     ],
 )
 def test_section_of_a_moved_page_is_found_or_the_whole_page_is_printed(capsys, page, heading):
     assert docs.main([page]) == 0
     assert capsys.readouterr().out.startswith(heading)
+
+
+def test_every_earlier_section_is_still_printed():
+    lines = (ROOT / "tests/files/earlier_sections.txt").read_text().splitlines()
+    sections = [line for line in lines if not line.startswith("#")]
+    assert "join#spare-processes" in sections
+
+    lost = [section for section in sections if docs.main([section]) != 0]
+    assert lost == [], "add them to _MOVED_SECTIONS in scripts/docs.py"
 
 
 def test_section_includes_its_subsections_and_no_more(capsys):
