@@ -1,7 +1,8 @@
 """Noticing a slow divergence, in which the training and validation losses creep up together.
 
 Evaluations always score the same sequences, so they show a far smaller rise than the losses of the steps can. A rise of
-the validation loss alone is overfitting, and one that follows a higher learning rate is to be expected.
+the validation loss alone is overfitting, and one that follows a higher learning rate is to be expected. So the
+lowest losses are forgotten when the rate or the step scale rises, or when the data or the evaluation's size changes.
 """
 
 import math
