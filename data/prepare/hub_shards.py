@@ -1,7 +1,11 @@
 """Divide a Hub dataset into shards, and read them.
 
 The datasets library decides which files, rows and types a dataset has. It also reads them, except for Parquet files:
-there it would decode a whole file ahead of the tokenizer, and hold all of that in memory.
+there it would decode a whole file ahead of the tokenizer, and hold all of that in memory. That still happens if the
+dataset's card sets `filters` or `on_bad_files`.
+
+Each file is downloaded by one worker. Only a few Parquet files are divided among several, which repeats part of the
+download.
 """
 
 import functools
