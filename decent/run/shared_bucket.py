@@ -43,16 +43,18 @@ def with_shared_buckets(world: World, log_dir: Path, *, probes: bool) -> World:
     """Return the world with shares_first_bucket and may_share_records filled in. A collective that leaves no file.
 
     Args:
-        probes: whether to look for rank 0's markers, which takes up to N_LOOKS seconds.
+        probes: whether to ask the other nodes, which takes up to N_LOOKS seconds. Otherwise any mount may be shared.
     """
     if not world.has_other_disks:
         return world
 
     writes_to_mount = world.is_writer and is_on_fuse(log_dir)
+    if not probes:
+        return replace(world, may_share_records=writes_to_mount)
+
     mount_writers = world.all_gather(writes_to_mount)
     may_share_first_bucket = mount_writers[0] and sum(mount_writers) > 1
-
-    if probes and may_share_first_bucket:
+    if may_share_first_bucket:
         sees_first_bucket = _probe_first_bucket(world, log_dir, takes_part=writes_to_mount)
         world = replace(world, shares_first_bucket=sees_first_bucket)
         mount_writers = world.all_gather(writes_to_mount and not sees_first_bucket)
