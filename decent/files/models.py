@@ -60,7 +60,9 @@ def _require_no_hub_url(source: str) -> None:
     if url is None or os.path.exists(source):
         return
 
-    name = "/".join(_PAGE_OF_A_MODEL.sub("", url["path"]).strip("/").split("/")[:2])
+    repository_path = _PAGE_OF_A_MODEL.sub("", url["path"]).strip("/")
+    owner_and_model = repository_path.split("/")[:2]
+    name = "/".join(owner_and_model)
     raise ValueError(f"the model {url[0]} is a URL: pass its name on the Hub instead, {name or 'OWNER/MODEL'}")
 
 
