@@ -4,7 +4,7 @@ r"""train.py with different data on each worker: the global batch has equal part
         --also data/python-1k
 
 Workers 0 and 1 then train on the configuration's dataset, and workers 2 and 3 on the other. Every machine needs all
-datasets, because the workers evaluate on an equal mixture of them. docs/results/different-data.md has the losses.
+datasets, because the workers evaluate on an equal mixture of them. docs/data.md#several-datasets shows the datasets.
 """
 
 import argparse

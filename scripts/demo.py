@@ -1,7 +1,7 @@
 """Train a small GPT behind an emulated slow link with DDP, gossip and streaming DiLoCo, for the same time each.
 
     python -m decent demo                  # about three minutes, on fast cores
-    python -m decent demo --seconds 60     # as long per method as in docs/results/race.md
+    python -m decent demo --seconds 60     # as long per method as in docs/results/slow-links.md
 
 It prints how many steps each method completed and which loss it reached, and plots the losses against the time.
 
@@ -46,7 +46,7 @@ _ROUND_TRIP_MS = 60
 _MIN_SECONDS = 12  # The shortest run has three steps, and DDP takes four seconds for each.
 _OVERHEAD_S = 60  # roughly what the probes, starts and evaluations of all methods take
 
-_STEP_S = 0.308  # of gossip and streaming in docs/results/race.md, where the cores kept the pace
+_STEP_S = 0.308  # of gossip and streaming in docs/results/slow-links.md, where the cores kept the pace
 _MAX_LAG = 0.05  # A run that is slower than its pace by more than this fraction has fallen behind.
 _HEADROOM = 1.4  # Cores keep a pace only with time to spare, because the links need them too.
 _MAX_SLOWDOWN = 4

@@ -2,7 +2,7 @@
 # Runs a benchmark with torchft and hivemind, which it installs into an environment of their own, .venv-rivals.
 #   bash scripts/rivals.sh race torchft
 #   bash scripts/rivals.sh pauses torchft hivemind --repeats 3
-# docs/results/race.md has the method and the results.
+# docs/results/slow-links.md has the method and the results.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 

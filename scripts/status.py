@@ -5,6 +5,16 @@
     python -m decent status 10.77.0.1 --put-out ben    # on the first machine only
     python -m decent status 10.77.0.1 --let-in ben
 
+A machine's state is one of these:
+
+    starting, training, evaluating    it is in the run
+    silent, unwell                    it is in the run, but has sent no heartbeat for 5 s, or keeps computing NaN
+    checking, ready                   it is about to enter
+    blocked                           it cannot enter yet, usually because it does not reach another machine
+    refused                           it has failed its check, and its command has ended
+    outside                           it is excluded for a while
+    absent                            it has left, or has not returned after a fault
+
 Give a machine's name as the table and the logs show it, or its host name, address or id. One that is put out waits
 until it is let in again, even after a pause of the run. --let-in also ends the wait of one that has spoiled rounds.
 

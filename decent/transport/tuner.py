@@ -19,7 +19,7 @@ from decent.transport.background import Instant
 from decent.transport.link_speed import Follower, FractionSent, Link, LinkTracker, Pace, Sent, TimedExchange
 
 # With more fragments, a parameter is averaged so rarely that the workers drift far apart. The more workers there are,
-# the sooner that happens: in docs/results/streaming.md, the loss of streaming follows (workers - 1) * fragments.
+# the sooner that happens: in docs/results/streaming.toml, the loss of streaming follows (workers - 1) * fragments.
 MANY_FRAGMENTS = 50
 _MANY_FRAGMENTS_TIMES_PEERS = 200
 

@@ -12,13 +12,29 @@ RENAMED_STUDIES = {
     "thin": "compression",
 }
 
-# Plans whose tables are on another plan's page. Each had a page of its own until version 0.5.
+# Pages that are gone, and the page that has their findings now. A plan's page had the name of the plan.
 MERGED_PAGES = {
-    "adamw-16-workers": "adamw",
-    "int8": "adamw",
-    "model-size": "compression",
-    "rivals": "race",
-    "unequal-batches": "adamw",
+    "adamw": "loss",
+    "adamw-16-workers": "loss",
+    "compression": "loss",
+    "different-data": "loss",
+    "int8": "loss",
+    "llama": "loss",
+    "membership": "loss",
+    "model-size": "loss",
+    "muon": "loss",
+    "nanogpt": "loss",
+    "paper-loss": "loss",
+    "paper-speed": "cluster",
+    "pauses": "slow-links",
+    "race": "slow-links",
+    "rivals": "slow-links",
+    "speed": "slow-links",
+    "step-scale": "loss",
+    "streaming": "loss",
+    "studies": "loss",
+    "unequal-batches": "loss",
+    "vocabulary": "loss",
 }
 
 # The studies that version 0.3 was the last to have, by today's name of their plan.
@@ -41,7 +57,7 @@ def current_path(path: Path) -> Path:
 
 
 def current_page(name: str) -> str:
-    """Return the name of the page with a plan's tables, given the plan's present or earlier name."""
+    """Return the name of the page with the findings of an earlier page, or of a plan by its present or earlier name."""
     plan = RENAMED_STUDIES.get(name, name)
     return MERGED_PAGES.get(plan, plan)
 

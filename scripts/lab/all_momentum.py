@@ -5,7 +5,7 @@
 MODULE is another program in scripts.lab to run in place of train.py, followed by its arguments.
 
 This lowers the loss slightly if no token is rare, but is unstable with GPT-2's vocabulary: see
-docs/results/vocabulary.md.
+docs/results/loss.md#optimizers-and-models.
 """
 
 import runpy

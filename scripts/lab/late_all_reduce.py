@@ -10,6 +10,7 @@ same optimizer state. With g as the mean gradient of the previous step, and u as
 
 The method is from Zmushko et al. 2026 (arXiv 2606.30634). One process gives the loss of any number of workers, except
 that each worker clips its own gradient. train.comm_dtype=bfloat16 halves the traffic. Loss scaling is not supported.
+The optimizer runs twice per step, the second time on a copy of its state.
 """
 
 import copy

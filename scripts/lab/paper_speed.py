@@ -7,7 +7,7 @@ compute is a longer sleep, and the links are slowed to match: (model size / band
 GPT-2 on A100s. So do the number of gradient buckets and the embedding's share of the parameters.
 
 It takes about 40 minutes on an idle machine, and needs root, iproute2 and `pip install decent-dp==0.2.3 --no-deps`.
-The results are stored after each link, and the same command continues from them. docs/results/paper-speed.md has ours.
+The results are stored after each link, and the same command continues from them. docs/results/cluster.md has ours.
 """
 
 import json

@@ -7,6 +7,12 @@ Each variant is tuned on a grid of learning rates and embedding learning-rate fa
 and moves to the best of the four neighbors until none is better, so the optimum is bracketed unless it lies on the edge
 of the grid. The variant is then trained at that point with fresh seeds, the same for all variants. Only those runs are
 reported.
+
+In a study's table, "loss (sd)" is the mean over the seeds with its standard deviation. "difference" is the mean
+difference from the reference, paired by seed, with its 95% t interval. Only what was tuned gets a column, and "(edge)"
+marks a value at the end of its grid. In a summary, a signed cell is a difference, and an unsigned one the reference's
+loss. Brackets there give how far a loss rose above an earlier one. DDP trains with one worker, since its update does
+not depend on their number.
 """
 
 import math

@@ -1,7 +1,7 @@
 r"""train.py for gossip, which also evaluates the workers' own replicas, and logs their loss as replica_val_loss.
 
 Each worker scores its part of the validation batches, as under `decent join` on a slow link.
-docs/results/membership.md quotes this run:
+docs/results/loss.md quotes this run:
 
     python -m decent launch --nproc_per_node=2 -m scripts.lab.replicas docs/results/small.toml \
         model.architecture=llama train.comm_dtype=int1 train.fragments=5 train.n_steps=600 log.eval_interval=120 \

@@ -1,7 +1,7 @@
 """Five machines with their own disks, on unequal links, go through every kind of change of members, to the end.
 
 Each change must take one restart, and send a model only to machines that lack one. An evaluation sends none, except for
-the last. With -s, the test prints the bytes per parameter from which docs/results/pauses.md estimates times.
+the last. With -s, the test prints the bytes per parameter from which docs/results/slow-links.md estimates times.
 """
 
 import json

@@ -1,4 +1,4 @@
-"""torchft and hivemind as backends of train.py, for docs/results/race.md and docs/results/pauses.md.
+"""torchft and hivemind as backends of train.py, for the comparisons of docs/results/slow-links.md.
 
 settings.py           which rival, and its tunable options
 worker.py             what a process of train.py does differently beside a rival

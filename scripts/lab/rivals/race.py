@@ -1,4 +1,4 @@
-"""Race torchft and hivemind against our streaming DiLoCo, as docs/results/race.md describes.
+"""Race torchft and hivemind against our streaming DiLoCo, as docs/results/slow-links.md describes.
 
     bash scripts/rivals.sh race torchft   # train a rival's three seeds again, and print its row
     bash scripts/rivals.sh race           # train the runs that are not stored, and update the table in the docs
@@ -32,7 +32,7 @@ def main(argv: list[str] | None) -> None:
         _repeat_row(args.rival)
     else:
         run_plan(PLAN)
-        run_plan(PLAN, page=RESULTS / "race.md")
+        run_plan(PLAN, page=RESULTS / "slow-links.md")
 
 
 def _repeat_row(name: str) -> None:

@@ -60,7 +60,7 @@ def test_wheel_has_every_directory_with_source_code():
 def test_every_listed_name_is_a_page(capsys):
     assert docs.main([]) == 0
     names = [line.split()[0] for line in capsys.readouterr().out.partition("\n\n")[0].splitlines()]
-    assert {"README", "start", "results/race"} <= set(names)
+    assert {"README", "start", "results/loss"} <= set(names)
     assert [docs.main([name]) for name in names] == [0] * len(names)
 
 
@@ -76,6 +76,8 @@ def test_name_of_an_earlier_page_still_prints_a_page(capsys, name):
         ("experiments#loss-spikes", "## Loss spikes"),
         ("laptops#apples-gpu", "# Getting started"),
         ("internet#taking-over", "### Taking over"),
+        ("results/speed#stragglers", "## Stragglers"),  # The rest of that page went to another one.
+        ("results/paper-loss#why-gossip-starts-slowly", "### Why gossip starts slowly"),
         ("join#files", "## The run directory"),  # The security page has an unrelated section of that name.
     ],
 )

@@ -30,7 +30,7 @@ def test_page_shows_the_stored_results(monkeypatch, tmp_path, capsys):
     monkeypatch.setattr(paper_speed, "measure", lambda _, command: pytest.fail(f"not stored: {command}"))
     assert paper_speed.main([f"--json={ROOT}/docs/results/paper-speed.json", f"--png={tmp_path}/a.png"]) == 0
 
-    page = (ROOT / "docs/results/paper-speed.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/results/cluster.md").read_text(encoding="utf-8")
     _times, _costs, summary = [text for text in capsys.readouterr().out.split("\n\n") if text.startswith("|")]
     assert summary in page
 

@@ -52,7 +52,7 @@ def test_page_has_the_table_of_the_stored_runs():
     plan, _ = read_plan(race.PLAN)
     rows = plan.paced_races["rivals"].table(experiments.read_results(STORED))
     assert rows
-    assert markdown(rows) in race.PLAN.with_name("race.md").read_text()
+    assert markdown(rows) in race.PLAN.with_name("slow-links.md").read_text()
 
 
 @pytest.mark.parametrize("rival", RIVALS)

@@ -18,7 +18,7 @@ def test_steps_are_interpolated_in_their_logarithm_and_never_extrapolated():
 
 
 def test_command_in_the_docs_prints_their_table(monkeypatch, capsys):
-    page = (ROOT / "docs/results/llama.md").read_text()
+    page = (ROOT / "docs/results/loss.md").read_text()
     [arguments] = re.findall(r"python -m scripts.lab.speedup (.*)", page)
     monkeypatch.chdir(ROOT)
     assert speedup.main(arguments.split()) == 0

@@ -12,7 +12,6 @@ from matplotlib.figure import Figure
 from config import load_config
 from scripts import experiments
 from scripts.common.markdown_table import markdown
-from scripts.common.renamed_studies import current_page
 from scripts.experiments import largest_rise
 from scripts.lab import race
 from scripts.lab.plan import Arm, Plan, Study, read_plan
@@ -148,7 +147,7 @@ def test_wall_clock_comparison_fits_its_steps_to_the_time_and_is_not_repeated(tm
     (tmp_path / "race-gpt2.toml").write_text(text)
     monkeypatch.setattr(race, "PLANS", {"gpt2": tmp_path / "race-gpt2.toml"})
     monkeypatch.setattr(race, "RESULTS", tmp_path)
-    (tmp_path / "race.md").write_text("# Wall-clock comparisons\n")
+    (tmp_path / "slow-links.md").write_text("# Wall-clock comparisons\n")
 
     command = ["--model", "gpt2", "1.5gbit", "4", "--latency", "30ms"]
     assert race.main(command) == 0
@@ -158,7 +157,7 @@ def test_wall_clock_comparison_fits_its_steps_to_the_time_and_is_not_repeated(tm
     trained.clear()
     assert race.main(command) == race.main(["--model", "gpt2"]) == 0
     assert {name for name, _ in trained} == {"100mbit 30"}
-    page = (tmp_path / "race.md").read_text()
+    page = (tmp_path / "slow-links.md").read_text()
     assert "100 Mbit/s, 30 min" in page
     assert re.search(r"Gossip, int8 +\| +3.08 \|", page)
     assert (tmp_path / "race-gpt2.png").stat().st_size > 10_000
@@ -179,14 +178,37 @@ def test_every_run_of_a_shipped_plan_is_stored(path):
 def test_page_of_a_shipped_plan_shows_its_stored_runs(path):
     plan, _ = read_plan(path)
     results = experiments.read_results(path.with_suffix(".jsonl"))
-    plan_page = path.with_name(f"{current_page(path.stem)}.md")
-    for name in plan.summaries:
-        assert f"<!-- {name} -->\n{markdown(plan.summary(name, results))}\n" in plan_page.read_text(encoding="utf-8")
+    tables = {name: study.table(results) for name, study in (plan.studies | plan.paced_races).items()}
+    tables |= {name: plan.summary(name, results) for name in plan.summaries}
 
-    for name, study in (plan.studies | plan.paced_races).items():
-        page = (path.parent / (getattr(study, "page", None) or plan_page)).read_text(encoding="utf-8")
-        if f"<!-- {name} -->" in page:
-            assert f"<!-- {name} -->\n{markdown(study.table(results))}\n" in page
+    pages = "".join(page.read_text(encoding="utf-8") for page in path.parent.glob("*.md"))
+    for name, rows in tables.items():
+        if f"<!-- {name} -->" in pages:
+            assert f"<!-- {name} -->\n{markdown(rows)}\n" in pages
+
+
+def test_every_study_that_a_row_of_the_page_names_prints_its_table_without_training(monkeypatch, capsys):
+    monkeypatch.setattr(experiments, "train_missing", lambda *_, **__: pytest.fail("it has trained"))
+    page = (ROOT / "docs/results/loss.md").read_text(encoding="utf-8")
+    named = re.findall(r"`([\w-]+)`: ((?:`[\w-]+`,?\s?)+)", page)
+    assert len(named) > 20
+
+    for plan, studies in named:
+        names = re.findall(r"[\w-]+", studies)
+        assert experiments.main([str(ROOT / f"docs/results/{plan}.toml"), "--only", *names, "--report"]) == 0
+        assert capsys.readouterr().out.count("| variant ") >= len(names), (plan, names)
+
+
+def test_report_prints_the_tables_for_which_the_successor_of_a_page_has_no_place(tmp_path, capsys):
+    plan = copy_plan(tmp_path, "muon")
+    assert experiments.main([str(plan), "--only", "long", "--report", str(plan.with_suffix(".md"))]) == 0
+    assert "| DDP, 6,400 steps |" in capsys.readouterr().out
+    assert not plan.with_suffix(".md").exists()
+
+
+def test_report_of_a_whole_plan_also_prints_its_summaries(capsys):
+    assert experiments.main([str(ROOT / "docs/results/muon.toml"), "--report"]) == 0
+    assert "| 4 workers, 300 steps | 4 workers, 1,200 steps |" in capsys.readouterr().out
 
 
 def configure_arms(plan_name, study_name):
@@ -248,16 +270,16 @@ def report_and_draw(directory, monkeypatch, *, plan, study):
 
 def test_report_names_a_studys_own_page_that_has_no_place_for_its_table(tmp_path):
     plan = copy_plan(tmp_path, "adamw")
-    own_page = plan.with_name("paper-loss.md")
+    own_page = plan.with_name("loss.md")
     own_page.write_text(own_page.read_text(encoding="utf-8").replace("<!-- shipped -->", ""), encoding="utf-8")
 
-    with pytest.raises(ValueError, match=r"paper-loss\.md has no line <!-- shipped -->"):
-        experiments.run_plan(plan, only=["shipped"], page=plan.with_suffix(".md"))
+    with pytest.raises(ValueError, match=r"loss\.md has no line <!-- shipped -->"):
+        experiments.run_plan(plan, only=["shipped"], page=plan.with_name("cluster.md"))
 
 
 def test_plot_of_the_gap_has_the_tables_differences_on_a_log_scale(tmp_path, monkeypatch):
     _, gap_ax = report_and_draw(tmp_path, monkeypatch, plan="adamw", study="shipped").axes
-    page = (ROOT / "docs/results/paper-loss.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs/results/loss.md").read_text(encoding="utf-8")
     differences = re.findall(r"^\| gossip, \S+ steps .* (\S+) ±", page, re.MULTILINE)
 
     assert gap_ax.get_yscale() == "log"

@@ -10,7 +10,8 @@ from decent.join.quarantine import Quarantine
 BEN = Visitor(machine_id="ben")
 EVENING_S = 276 * 60  # the run on two machines in docs/join.md
 
-# These seconds at 124M parameters on 20 Mbit/s are from docs/results/pauses.md. An outage is a drop plus another join.
+# These seconds at 124M parameters on 20 Mbit/s are from docs/results/slow-links.md.
+# An outage is a drop plus another join.
 GOSSIP_JOIN_S = 94
 GOSSIP_TRANSFER_S = 53  # the part of a join that sends the model
 GOSSIP_RETURN_S = GOSSIP_JOIN_S - GOSSIP_TRANSFER_S  # The model is not sent again.

@@ -1,0 +1,127 @@
+"""Redraw the benchmark's tables and its plot in the docs, from the stored runs.
+
+    python -m scripts.lab.benchmark
+
+This trains nothing. docs/results/loss.md#the-benchmark has the protocol, and the command that trains the runs.
+"""
+
+import sys
+from collections import defaultdict
+from pathlib import Path
+from statistics import mean
+from typing import NamedTuple
+
+from decent.models.facts import describe
+from scripts.common.command_line import make_parser, with_exit_code
+from scripts.common.markdown_table import markdown
+from scripts.experiments import put_table, read_results, run_plan
+from scripts.lab.plan import Study, read_plan
+from scripts.lab.size_plot import Gaps, draw_sizes
+from scripts.lab.time_to_loss import describe_speedup, predict_step_s
+from scripts.lab.trials import Results, Row, configure
+from scripts.predict import AER, RESET, RIVAL
+
+ROOT = Path(__file__).resolve().parents[2]
+
+_REFERENCE = "DDP"  # The plan's shorter runs of DDP have names that begin with this too.
+_LINKS_GBIT = (100, 25, 10)
+
+
+class _Method(NamedTuple):
+    """A way to train GPT-2 on the paper's cluster."""
+
+    heading: str
+    variant: str  # of the plan, which learns as this method does
+    keys: str  # of [train], which override islands-gpt2-small.toml
+
+
+_DDP = _Method("DDP in 16 bits", _REFERENCE, f"{RESET} {RIVAL}")
+_GOSSIP = (
+    _Method("4 islands in int8", "4 workers, int8", "comm_dtype=int8 fragments=1"),
+    _Method("16 workers in float32", "16 workers, float32", f"{RESET} {AER}"),
+)
+
+
+class Outcome(NamedTuple):
+    """The runs of one variant at one size."""
+
+    n_parameters: int
+    n_steps: int
+    losses: list[float]  # per seed
+
+
+@with_exit_code
+def main(argv: list[str] | None) -> None:
+    make_parser(__doc__).parse_args(argv)
+
+    plan_path = ROOT / "docs/results/benchmark.toml"
+    page = ROOT / "docs/results/loss.md"
+    sizes = read_sizes(plan_path)
+
+    run_plan(plan_path, page=page)
+    draw_sizes(collect_gaps(sizes), path=ROOT / "docs/img/sizes.png")
+
+    table = markdown(tabulate_speedups(sizes[-1]))
+    for path in (page, ROOT / "README.md"):
+        put_table(path, "time-to-loss", table)
+    print(table)
+
+
+def read_sizes(path: Path) -> list[dict[str, Outcome]]:
+    """Return the outcomes by variant for each study of the plan's summary "sizes", which lists the smallest first."""
+    plan, config = read_plan(path)
+    results = read_results(path.with_suffix(".jsonl"))
+
+    if any(study.missing_trials(results) for study in plan.studies.values()):
+        raise ValueError(f"{path} is unfinished: run python -m decent experiments {path}")
+    return [_read_outcomes(plan.studies[name], results, config) for name in plan.summaries["sizes"]]
+
+
+def _read_outcomes(study: Study, results: Results, config: Path) -> dict[str, Outcome]:
+    outcomes = {}
+    for name, trials in study.reported_trials(results).items():
+        cfg = configure(config, trials[0])
+        outcomes[name] = Outcome(
+            n_parameters=describe(cfg.model).n_parameters(cfg.train.context_length),
+            n_steps=cfg.train.n_steps,
+            losses=[results[trial]["val_loss"] for trial in trials],
+        )
+    return outcomes
+
+
+def collect_gaps(sizes: list[dict[str, Outcome]]) -> dict[str, Gaps]:
+    """Return the gaps of every method but DDP, paired by seed."""
+    gaps: dict[str, Gaps] = defaultdict(dict)
+    for outcomes in sizes:
+        reference = outcomes[_REFERENCE]
+        for name, outcome in outcomes.items():
+            if not name.startswith(_REFERENCE):
+                pairs = zip(outcome.losses, reference.losses, strict=True)
+                gaps[name][outcome.n_parameters] = [loss - ddp_loss for loss, ddp_loss in pairs]
+    return gaps
+
+
+def tabulate_speedups(outcomes: dict[str, Outcome]) -> list[Row]:
+    """Return a row per link, with each method's step time, and how many times sooner than DDP it reaches its loss."""
+    ddp_curve = {run.n_steps: mean(run.losses) for name, run in outcomes.items() if name.startswith(_REFERENCE)}
+
+    rows = []
+    for gbit in _LINKS_GBIT:
+        step_s = {method: _predict_step_s(method, gbit) for method in (_DDP, *_GOSSIP)}
+
+        row = {"Link": f"{gbit} Gbit/s"}
+        for method in _GOSSIP:
+            loss = mean(outcomes[method.variant].losses)
+            row[method.heading] = describe_speedup(loss, ddp_curve, step_s[_DDP] / step_s[method])
+        row["ms per step: DDP, islands, workers"] = ", ".join(f"{1e3 * seconds:.0f}" for seconds in step_s.values())
+        rows.append(row)
+    return rows
+
+
+def _predict_step_s(method: _Method, gbit: int) -> float:
+    overrides = [f"train.{key}" for key in method.keys.split()]
+    return predict_step_s(ROOT / "config/islands-gpt2-small.toml", overrides, f"{gbit}gbit")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

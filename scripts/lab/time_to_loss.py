@@ -1,0 +1,69 @@
+"""How many times sooner than DDP a method reaches its final loss, from measured losses and predicted step times."""
+
+import math
+from pathlib import Path
+from typing import Literal, NamedTuple
+
+from config import load_config
+from decent.runtime_model import predict
+from scripts.common.hardware import assume_hardware, choose_rows, configured_method, plan_work, resolve_auto
+from scripts.lab.speedup import Curve, steps_to_reach
+from scripts.predict import parse_bandwidth
+
+LOSS_TOLERANCE = 0.01  # Another seed, or another CPU's rounding, moves a loss by up to this much.
+
+# The paper's cluster.
+_N_NODES = 4
+_GPUS_PER_NODE = 4
+_GPU = "A100"
+
+
+class Speedup(NamedTuple):
+    """A ratio of times. If the loss lies outside DDP's runs, it is only known to be "over" or "under" the value."""
+
+    value: float
+    bound: Literal["", "over", "under"] = ""
+
+    def __str__(self) -> str:
+        return f"{self.bound} {self.value:.2f}".lstrip()
+
+
+def find_speedup(loss: float, ddp_curve: Curve, step_speedup: float) -> Speedup:
+    """Return the speedup of a method that ends at `loss` after as many steps as DDP's longest run.
+
+    Args:
+        step_speedup: DDP's step time divided by the method's.
+    """
+    shortest = min(ddp_curve)
+    longest = max(ddp_curve)
+    if loss < ddp_curve[longest]:
+        return Speedup(step_speedup, "over")
+    if loss > ddp_curve[shortest]:
+        return Speedup(step_speedup * shortest / longest, "under")
+    return Speedup(step_speedup * steps_to_reach(loss, ddp_curve) / longest)
+
+
+def describe_speedup(loss: float, ddp_curve: Curve, step_speedup: float) -> str:
+    """Return the speedup, with its range for a slightly higher and lower loss. A range that includes 1 is a tie."""
+    estimate = find_speedup(loss, ddp_curve, step_speedup)
+    low = find_speedup(loss + LOSS_TOLERANCE, ddp_curve, step_speedup)
+    high = find_speedup(loss - LOSS_TOLERANCE, ddp_curve, step_speedup)
+
+    least = 0 if low.bound == "under" else low.value
+    most = math.inf if high.bound == "over" else high.value
+    verdict = ", a tie" if least <= 1 <= most else ""
+    span = "" if low == high else f" ({low} to {high})"
+    return f"{estimate}{span}{verdict}"
+
+
+def predict_step_s(config: Path, overrides: list[str], bandwidth: str) -> float:
+    """Return the step time that `predict` gives for the paper's cluster, with links such as "25gbit"."""
+    hardware = assume_hardware(_GPU, mfu=None).model_copy(update={"bandwidth": parse_bandwidth(bandwidth)})
+
+    world_size = _N_NODES * _GPUS_PER_NODE
+    micro_batch_size = choose_rows(load_config(config, overrides), world_size, hardware.memory_bytes, _GPUS_PER_NODE)
+    cfg = load_config(config, [*overrides, f"train.micro_batch_size={micro_batch_size}"])
+
+    method = configured_method(cfg, _N_NODES, _GPUS_PER_NODE)
+    cluster, work = plan_work(cfg, hardware, _N_NODES, _GPUS_PER_NODE)
+    return predict(cluster, work, resolve_auto(cfg, method, cluster, work)).step_s

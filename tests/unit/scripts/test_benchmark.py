@@ -1,0 +1,103 @@
+"""The benchmark: its plan follows the protocol, and the docs show its stored runs."""
+
+import shutil
+
+import pytest
+from matplotlib.figure import Figure
+
+from scripts.experiments import read_results
+from scripts.lab import benchmark
+from scripts.lab.plan import read_plan
+from scripts.lab.trials import configure
+from tests.support.launcher import ROOT
+
+PATH = ROOT / "docs/results/benchmark.toml"
+PLAN, CONFIG = read_plan(PATH)
+RESULTS = read_results(PATH.with_suffix(".jsonl"))
+SIZES = list(PLAN.summaries["sizes"])
+TUNED_SIZES = [size for size in SIZES if f"{size}-rate" in PLAN.studies]
+
+
+def first_trials(study):
+    return {name: trials[0] for name, trials in PLAN.studies[study].reported_trials(RESULTS).items()}
+
+
+def updates(trial):
+    """Return the rate of the matrices, that of the embedding, and the decay per step."""
+    train = configure(CONFIG, trial).train
+    rate = train.lr_schedule.lr * train.step_scale
+    return rate, rate * train.optim.embedding_lr_factor, train.lr_schedule.lr * train.optim.weight_decay
+
+
+@pytest.fixture
+def copy(tmp_path, monkeypatch):
+    for name in ("config", "docs"):
+        shutil.copytree(ROOT / name, tmp_path / name)
+    shutil.copy(ROOT / "README.md", tmp_path)
+    monkeypatch.setattr(benchmark, "ROOT", tmp_path)
+    return tmp_path
+
+
+def test_every_size_trains_on_twenty_tokens_per_parameter():
+    for size, outcomes in zip(SIZES, benchmark.read_sizes(PATH), strict=True):
+        train = configure(CONFIG, first_trials(size)["DDP"]).train
+        n_tokens = train.n_steps * train.global_batch_size * train.context_length
+        assert n_tokens / outcomes["DDP"].n_parameters == pytest.approx(20, abs=0.1)
+        assert 1600 <= train.n_steps <= 3200
+        assert [outcomes[f"DDP, {share}% of the tokens"].n_steps for share in (50, 70)] == [
+            train.n_steps * share // 100 for share in (50, 70)
+        ]
+
+
+@pytest.mark.parametrize("size", TUNED_SIZES)
+def test_reference_is_the_best_run_of_the_search(size):
+    [best_rate] = first_trials(f"{size}-rate").values()
+    scales = first_trials(f"{size}-scale").values()
+    assert best_rate in scales
+    assert first_trials(size)["DDP"] == min(scales, key=lambda trial: RESULTS[trial]["val_loss"])
+
+    embedding_rates = [updates(trial)[1] for trial in scales]
+    assert embedding_rates == pytest.approx([updates(best_rate)[1]] * 3, rel=1e-3)
+
+
+@pytest.mark.parametrize("size", SIZES)
+def test_other_variants_take_ddps_settings(size):
+    trials = first_trials(size)
+    ddp = configure(CONFIG, trials["DDP"]).train
+
+    for name, trial in trials.items():
+        train = configure(CONFIG, trial).train
+        if train.backend == "pytorchddp":
+            assert updates(trial) == pytest.approx(updates(trials["DDP"]), rel=1e-3), name
+        else:
+            assert (train.lr_schedule, train.step_scale) == (ddp.lr_schedule, "auto"), name
+            assert train.optim.embedding_lr_factor == 8, name
+
+
+def test_command_leaves_the_pages_as_they_are_and_plots_every_seed(copy, monkeypatch):
+    drawn = []
+    monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
+    for page in ("README.md", "docs/results/loss.md"):
+        text = (copy / page).read_text(encoding="utf-8")
+        (copy / page).write_text(text.replace("| 25 Gbit/s  |", "| stale |"), encoding="utf-8")
+        assert "stale" in (copy / page).read_text(encoding="utf-8")
+
+    assert benchmark.main([]) == 0
+    for page in ("README.md", "docs/results/loss.md"):
+        assert (copy / page).read_bytes() == (ROOT / page).read_bytes()
+
+    gaps = []
+    for size in SIZES:
+        trials_of = PLAN.studies[size].reported_trials(RESULTS)
+        for name in [name for name in trials_of if not name.startswith("DDP")]:
+            pairs = zip(trials_of[name], trials_of["DDP"], strict=True)
+            gaps += [RESULTS[trial]["val_loss"] - RESULTS[ddp]["val_loss"] for trial, ddp in pairs]
+
+    [ax] = drawn[0].axes
+    dots = [y for collection in ax.collections for _, y in collection.get_offsets()]
+    assert sorted(dots) == pytest.approx(sorted(gaps))
+
+
+def test_unfinished_benchmark_is_refused_with_the_command_that_trains_it(copy, refusal):
+    (copy / "docs/results/benchmark.jsonl").unlink()
+    assert "python -m decent experiments" in refusal(benchmark.main)
