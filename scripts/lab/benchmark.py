@@ -31,8 +31,8 @@ class _Method(NamedTuple):
     """A way to train GPT-2 on the paper's cluster."""
 
     heading: str
-    variant: str  # of the plan, which learns as this method does
-    keys: str  # of [train], which override islands-gpt2-small.toml
+    variant: str  # The plan's variant that learns as this method does.
+    keys: str  # These override the [train] table of islands-gpt2-small.toml.
 
 
 _DDP = _Method("DDP in 16 bits", _REFERENCE, f"{RESET} {RIVAL}")

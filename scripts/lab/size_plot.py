@@ -22,8 +22,10 @@ def draw_sizes(gaps_by_variant: Mapping[str, Gaps], *, path: Path) -> None:
     ax = fig.subplots()
 
     ax.axhline(0, color=METHOD_COLORS["DDP"], label="DDP")
+
+    middle_index = (len(gaps_by_variant) - 1) / 2
     for index, (name, gaps) in enumerate(gaps_by_variant.items()):
-        shift = _SPACING ** (index - (len(gaps_by_variant) - 1) / 2)
+        shift = _SPACING ** (index - middle_index)
         _draw_variant(ax, gaps, label=name, color=_VARIANT_COLORS[index], shift=shift)
 
     sizes = sorted({size for gaps in gaps_by_variant.values() for size in gaps})
@@ -41,6 +43,9 @@ def draw_sizes(gaps_by_variant: Mapping[str, Gaps], *, path: Path) -> None:
 
 def _draw_variant(ax: Axes, gaps: Gaps, *, label: str, color: str, shift: float) -> None:
     sizes = sorted(gaps)
-    ax.plot([size * shift for size in sizes], [mean(gaps[size]) for size in sizes], color=color, label=label)
+    positions = [size * shift for size in sizes]
+    mean_gaps = [mean(gaps[size]) for size in sizes]
+    ax.plot(positions, mean_gaps, color=color, label=label)
+
     for size, values in gaps.items():
         ax.scatter([size * shift] * len(values), values, color=color, s=18)

@@ -51,7 +51,9 @@ def describe_speedup(loss: float, ddp_curve: Curve, step_speedup: float) -> str:
 
     least = 0 if low.bound == "under" else low.value
     most = math.inf if high.bound == "over" else high.value
-    verdict = ", a tie" if least <= 1 <= most else ""
+    is_tie = least <= 1 <= most
+
+    verdict = ", a tie" if is_tie else ""
     span = "" if low == high else f" ({low} to {high})"
     return f"{estimate}{span}{verdict}"
 
