@@ -8,7 +8,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from statistics import mean
 
-from scripts.common.figures import method_color, save_picture
+from scripts.common.figures import method_color, save_picture, style_axes
 from scripts.lab.plan import Study
 from scripts.lab.trials import Results, configure
 
@@ -40,7 +40,7 @@ def _collect_series(
     Variants share a line if their names agree up to the last comma, as "DDP, 300 steps" and "DDP, 1,200 steps" do.
     """
     trials_of = study.reported_trials(results)
-    losses_of = {name: [results[trial]["val_loss"] for trial in trials] for name, trials in trials_of.items()}
+    losses_of = study.reported_losses(results)
 
     losses: dict[str, _Series] = defaultdict(dict)
     gaps: dict[str, _Series] = defaultdict(dict)
@@ -82,6 +82,4 @@ def _draw_series(ax: Axes, series_by_label: dict[str, _Series], colors: dict[str
     ax.set(xscale="log", xlabel="Length of the run (steps)")
     ax.set_xticks(ticks, [f"{n_steps:,}" for n_steps in ticks])
     ax.minorticks_off()
-    ax.grid(color="0.9")
-    ax.set_axisbelow(True)
-    ax.spines[["top", "right"]].set_visible(False)
+    style_axes(ax)

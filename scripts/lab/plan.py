@@ -141,15 +141,17 @@ class Study(Section):
         """Return the final runs by the name of their variant."""
         return {arm.name: self.final_trials(arm, results) for arm in self.arms}
 
+    def reported_losses(self, results: Results) -> dict[str, list[float]]:
+        """Return the losses of the final runs by the name of their variant. The study must be finished."""
+        trials_of = self.reported_trials(results)
+        return {name: [results[trial]["val_loss"] for trial in trials] for name, trials in trials_of.items()}
+
     def table(self, results: Results) -> list[Row]:
         """Return one row per variant, or no rows if the study is unfinished."""
         if self.missing_trials(results):
             return []
 
-        losses = {}
-        for arm in self.arms:
-            losses[arm.name] = [results[trial]["val_loss"] for trial in self.final_trials(arm, results)]
-
+        losses = self.reported_losses(results)
         if not self.is_per_step:
             return [self._wall_clock_row(arm, losses[arm.name]) for arm in self.arms]
 

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from scripts.common.figures import line_styles, method_color, save_picture
+from scripts.common.figures import line_styles, method_color, save_picture, style_axes
 from scripts.lab.plan import Arm, Study
 from scripts.lab.race_plan import Entrant, PacedRace, Rival
 from scripts.lab.trials import Race, Result, Results, Trial, configure, in_words
@@ -113,8 +113,7 @@ def _format_panels(panels: Sequence[Axes], *, xlabel: str) -> None:
     panels[0].set_ylabel("Validation loss (lower is better)")
     for ax in panels:
         ax.set_xlabel(xlabel)
-        ax.grid(color="0.9")
-        ax.spines[["top", "right"]].set_visible(False)
+        style_axes(ax)
 
 
 def _magnify_end(whole: Axes, close_up: Axes, *, rivals: Sequence[Rival]) -> None:
