@@ -24,6 +24,7 @@ from scripts.predict import AER, RESET, RIVAL
 ROOT = Path(__file__).resolve().parents[2]
 
 _REFERENCE = "DDP"  # The plan's shorter runs of DDP have names that begin with this too.
+_CONTROL = "control"  # This study trains the smallest model with the batch and the steps of the largest.
 _LINKS_GBIT = (100, 25, 10)
 
 
@@ -43,11 +44,15 @@ _GOSSIP = (
 
 
 class Outcome(NamedTuple):
-    """The runs of one variant at one size."""
+    """The runs of one variant in one study."""
 
     n_parameters: int
     n_steps: int
     losses: list[float]  # per seed
+    gaps: list[float]  # to DDP's loss, per seed
+
+
+_Outcomes = dict[str, Outcome]  # by the name of the variant
 
 
 @with_exit_code
@@ -56,10 +61,12 @@ def main(argv: list[str] | None) -> None:
 
     plan_path = ROOT / "docs/results/benchmark.toml"
     page = ROOT / "docs/results/loss.md"
-    sizes = read_sizes(plan_path)
+    studies = read_outcomes(plan_path)
+    control = studies.pop(_CONTROL)
+    sizes = list(studies.values())
 
     run_plan(plan_path, page=page)
-    draw_sizes(collect_gaps(sizes), path=ROOT / "docs/img/sizes.png")
+    draw_sizes(_collect_gaps(sizes), control=_collect_gaps([control]), path=ROOT / "docs/img/sizes.png")
 
     table = markdown(tabulate_speedups(sizes[-1]))
     for path in (page, ROOT / "README.md"):
@@ -67,41 +74,43 @@ def main(argv: list[str] | None) -> None:
     print(table)
 
 
-def read_sizes(path: Path) -> list[dict[str, Outcome]]:
-    """Return the outcomes by variant for each study of the plan's summary "sizes", which lists the smallest first."""
+def read_outcomes(path: Path) -> dict[str, _Outcomes]:
+    """Return the outcomes of each study in the plan's summary "sizes", which lists the smallest size first."""
     plan, config = read_plan(path)
     results = read_results(path.with_suffix(".jsonl"))
 
     if any(study.missing_trials(results) for study in plan.studies.values()):
         raise ValueError(f"{path} is unfinished: run python -m decent experiments {path}")
-    return [_read_outcomes(plan.studies[name], results, config) for name in plan.summaries["sizes"]]
+    return {name: _read_study(plan.studies[name], results, config) for name in plan.summaries["sizes"]}
 
 
-def _read_outcomes(study: Study, results: Results, config: Path) -> dict[str, Outcome]:
+def _read_study(study: Study, results: Results, config: Path) -> _Outcomes:
+    trials = study.reported_trials(results)
+    losses = study.reported_losses(results)
+
     outcomes = {}
-    for name, trials in study.reported_trials(results).items():
-        cfg = configure(config, trials[0])
-        outcomes[name] = Outcome(
+    for arm in study.arms:
+        cfg = configure(config, trials[arm.name][0])
+        outcomes[arm.name] = Outcome(
             n_parameters=describe(cfg.model).n_parameters(cfg.train.context_length),
             n_steps=cfg.train.n_steps,
-            losses=[results[trial]["val_loss"] for trial in trials],
+            losses=losses[arm.name],
+            gaps=study.differences(arm, losses),
         )
     return outcomes
 
 
-def collect_gaps(sizes: list[dict[str, Outcome]]) -> dict[str, Gaps]:
-    """Return the gaps of every method but DDP, paired by seed."""
+def _collect_gaps(studies: list[_Outcomes]) -> dict[str, Gaps]:
+    """Return the gaps of every method but DDP."""
     gaps: dict[str, Gaps] = defaultdict(dict)
-    for outcomes in sizes:
-        reference = outcomes[_REFERENCE]
+    for outcomes in studies:
         for name, outcome in outcomes.items():
             if not name.startswith(_REFERENCE):
-                pairs = zip(outcome.losses, reference.losses, strict=True)
-                gaps[name][outcome.n_parameters] = [loss - ddp_loss for loss, ddp_loss in pairs]
+                gaps[name][outcome.n_parameters] = outcome.gaps
     return gaps
 
 
-def tabulate_speedups(outcomes: dict[str, Outcome]) -> list[Row]:
+def tabulate_speedups(outcomes: _Outcomes) -> list[Row]:
     """Return a row per link, with each method's step time, and how many times sooner than DDP it reaches its loss."""
     ddp_curve = {run.n_steps: mean(run.losses) for name, run in outcomes.items() if name.startswith(_REFERENCE)}
 

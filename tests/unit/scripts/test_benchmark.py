@@ -14,7 +14,7 @@ from tests.support.launcher import ROOT
 PATH = ROOT / "docs/results/benchmark.toml"
 PLAN, CONFIG = read_plan(PATH)
 RESULTS = read_results(PATH.with_suffix(".jsonl"))
-SIZES = list(PLAN.summaries["sizes"])
+SIZES = [study for study in PLAN.summaries["sizes"] if study != "control"]
 TUNED_SIZES = [size for size in SIZES if f"{size}-rate" in PLAN.studies]
 
 
@@ -39,7 +39,9 @@ def copy(tmp_path, monkeypatch):
 
 
 def test_every_size_trains_on_twenty_tokens_per_parameter():
-    for size, outcomes in zip(SIZES, benchmark.read_sizes(PATH), strict=True):
+    studies = benchmark.read_outcomes(PATH)
+    for size in SIZES:
+        outcomes = studies[size]
         train = configure(CONFIG, first_trials(size)["DDP"]).train
         n_tokens = train.n_steps * train.global_batch_size * train.context_length
         assert n_tokens / outcomes["DDP"].n_parameters == pytest.approx(20, abs=0.1)
@@ -60,7 +62,7 @@ def test_reference_is_the_best_run_of_the_search(size):
     assert embedding_rates == pytest.approx([updates(best_rate)[1]] * 3, rel=1e-3)
 
 
-@pytest.mark.parametrize("size", SIZES)
+@pytest.mark.parametrize("size", PLAN.summaries["sizes"])
 def test_other_variants_take_ddps_settings(size):
     trials = first_trials(size)
     ddp = configure(CONFIG, trials["DDP"]).train
@@ -72,6 +74,34 @@ def test_other_variants_take_ddps_settings(size):
         else:
             assert (train.lr_schedule, train.step_scale) == (ddp.lr_schedule, "auto"), name
             assert train.optim.embedding_lr_factor == 8, name
+
+
+def changed_keys(trial, reference):
+    values, reference_values = (configure(CONFIG, run).by_key() for run in (trial, reference))
+    return {key for key, value in values.items() if value != reference_values[key]}
+
+
+def test_control_differs_from_the_smallest_size_only_in_its_batch_and_steps():
+    only_for_speed = {"train.micro_batch_size"}
+    for name, trial in first_trials("control").items():
+        assert changed_keys(trial, first_trials("small")[name]) - only_for_speed == {
+            "train.global_batch_size",
+            "train.n_steps",
+        }
+
+
+def test_each_run_without_a_setting_differs_from_the_middle_size_only_in_that():
+    trials = first_trials("left-off")
+    for arm in PLAN.studies["left-off"].arms:
+        if "without" not in arm.name:
+            assert trials[arm.name] == first_trials("middle")[arm.name]
+            continue
+
+        key = "train.step_scale" if arm.name.endswith("step scale") else "train.optim.embedding_lr_factor"
+        assert changed_keys(trials[arm.name], trials[arm.against or "DDP"]) == {key}
+
+    rate, embedding_rate, _ = updates(trials["DDP, without the embedding's factor"])
+    assert embedding_rate == rate / 2  # As in gossip without the factor, only the step scale sets them apart.
 
 
 def test_command_leaves_the_pages_as_they_are_and_plots_every_seed(copy, monkeypatch):
@@ -87,7 +117,7 @@ def test_command_leaves_the_pages_as_they_are_and_plots_every_seed(copy, monkeyp
         assert (copy / page).read_bytes() == (ROOT / page).read_bytes()
 
     gaps = []
-    for size in SIZES:
+    for size in PLAN.summaries["sizes"]:
         trials_of = PLAN.studies[size].reported_trials(RESULTS)
         for name in [name for name in trials_of if not name.startswith("DDP")]:
             pairs = zip(trials_of[name], trials_of["DDP"], strict=True)
