@@ -64,10 +64,11 @@ def read_curves(path: Path, name: str) -> dict[int, Curve]:
     if study.missing_trials(results):
         raise ValueError(f"study {name} is unfinished: run python -m decent experiments {path} --only {name}")
 
+    losses = study.reported_losses(results)
     curves: dict[int, Curve] = defaultdict(dict)
-    for trials in study.reported_trials(results).values():
+    for variant, trials in study.reported_trials(results).items():
         n_steps = configure(config, trials[0]).train.n_steps
-        curves[trials[0].workers][n_steps] = mean(results[trial]["val_loss"] for trial in trials)
+        curves[trials[0].workers][n_steps] = mean(losses[variant])
     return dict(sorted(curves.items()))
 
 

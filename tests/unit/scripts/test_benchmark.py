@@ -46,9 +46,8 @@ def test_every_size_trains_on_twenty_tokens_per_parameter():
         n_tokens = train.n_steps * train.global_batch_size * train.context_length
         assert n_tokens / outcomes["DDP"].n_parameters == pytest.approx(20, abs=0.1)
         assert 1600 <= train.n_steps <= 3200
-        assert [outcomes[f"DDP, {share}% of the tokens"].n_steps for share in (50, 70)] == [
-            train.n_steps * share // 100 for share in (50, 70)
-        ]
+        for share in (50, 70):
+            assert outcomes[f"DDP, {share}% of the tokens"].n_steps == train.n_steps * share // 100
 
 
 @pytest.mark.parametrize("size", TUNED_SIZES)
@@ -84,10 +83,8 @@ def changed_keys(trial, reference):
 def test_control_differs_from_the_smallest_size_only_in_its_batch_and_steps():
     only_for_speed = {"train.micro_batch_size"}
     for name, trial in first_trials("control").items():
-        assert changed_keys(trial, first_trials("small")[name]) - only_for_speed == {
-            "train.global_batch_size",
-            "train.n_steps",
-        }
+        changed = changed_keys(trial, first_trials("small")[name])
+        assert changed - only_for_speed == {"train.global_batch_size", "train.n_steps"}
 
 
 def test_each_run_without_a_setting_differs_from_the_middle_size_only_in_that():
