@@ -14,8 +14,8 @@ from tests.support.launcher import ROOT
 PATH = ROOT / "docs/results/benchmark.toml"
 PLAN, CONFIG = read_plan(PATH)
 RESULTS = read_results(PATH.with_suffix(".jsonl"))
-SIZES = [study for study in PLAN.summaries["sizes"] if study != "control"]
-TUNED_SIZES = [size for size in SIZES if f"{size}-rate" in PLAN.studies]
+SIZES = ["small", "middle", "large"]
+TUNED_SIZES = ["small", "middle"]
 
 
 def first_trials(study):
@@ -61,6 +61,15 @@ def test_reference_is_the_best_run_of_the_search(size):
     assert embedding_rates == pytest.approx([updates(best_rate)[1]] * 3, rel=1e-3)
 
 
+def test_largest_size_extends_the_rate_by_the_square_root_of_the_width():
+    products = []
+    for size in SIZES:
+        ddp = first_trials(size)["DDP"]
+        rate, _, _ = updates(ddp)
+        products.append(rate * configure(CONFIG, ddp).model.n_embd ** 0.5)
+    assert products == pytest.approx([products[0]] * 3, rel=0.01)
+
+
 @pytest.mark.parametrize("size", PLAN.summaries["sizes"])
 def test_other_variants_take_ddps_settings(size):
     trials = first_trials(size)
@@ -80,11 +89,12 @@ def changed_keys(trial, reference):
     return {key for key, value in values.items() if value != reference_values[key]}
 
 
-def test_control_differs_from_the_smallest_size_only_in_its_batch_and_steps():
+def test_control_is_the_smallest_size_with_the_batch_and_steps_of_the_largest():
     only_for_speed = {"train.micro_batch_size"}
     for name, trial in first_trials("control").items():
         changed = changed_keys(trial, first_trials("small")[name])
         assert changed - only_for_speed == {"train.global_batch_size", "train.n_steps"}
+        assert not changed & changed_keys(trial, first_trials("large")[name])
 
 
 def test_each_run_without_a_setting_differs_from_the_middle_size_only_in_that():
@@ -104,10 +114,15 @@ def test_each_run_without_a_setting_differs_from_the_middle_size_only_in_that():
 def test_command_leaves_the_pages_as_they_are_and_plots_every_seed(copy, monkeypatch):
     drawn = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
-    for page in ("README.md", "docs/results/loss.md"):
+    for page, row in [
+        ("README.md", "| 25 Gbit/s  |"),
+        ("docs/results/loss.md", "| 25 Gbit/s  |"),
+        ("docs/results/loss.md", "| DDP, 70% of the tokens "),
+        ("docs/results/loss.md", "| 4 workers, without the step scale "),
+    ]:
         text = (copy / page).read_text(encoding="utf-8")
-        (copy / page).write_text(text.replace("| 25 Gbit/s  |", "| stale |"), encoding="utf-8")
-        assert "stale" in (copy / page).read_text(encoding="utf-8")
+        assert row in text
+        (copy / page).write_text(text.replace(row, "| stale |"), encoding="utf-8")
 
     assert benchmark.main([]) == 0
     for page in ("README.md", "docs/results/loss.md"):
