@@ -92,9 +92,10 @@ def changed_keys(trial, reference):
 def test_control_is_the_smallest_size_with_the_batch_and_steps_of_the_largest():
     only_for_speed = {"train.micro_batch_size"}
     for name, trial in first_trials("control").items():
-        changed = changed_keys(trial, first_trials("small")[name])
-        assert changed - only_for_speed == {"train.global_batch_size", "train.n_steps"}
-        assert not changed & changed_keys(trial, first_trials("large")[name])
+        differs_from_small = changed_keys(trial, first_trials("small")[name])
+        differs_from_large = changed_keys(trial, first_trials("large")[name])
+        assert differs_from_small - only_for_speed == {"train.global_batch_size", "train.n_steps"}
+        assert differs_from_small.isdisjoint(differs_from_large)
 
 
 def test_each_run_without_a_setting_differs_from_the_middle_size_only_in_that():
