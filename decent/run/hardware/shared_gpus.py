@@ -7,13 +7,11 @@ so they communicate through host memory. Nothing divides the GPU's memory, so ea
 import math
 from dataclasses import replace
 
-import torch
-
 from decent.ranks.launch import number_nodes
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.hardware import memory
-from decent.run.hardware.device import OUTSIDE_ALLOCATOR_BYTES, limit_allocator
+from decent.run.hardware.device import OUTSIDE_ALLOCATOR_BYTES, free_gpu_bytes, limit_allocator
 
 
 def divide_gpus(world: World, cfg: Config) -> World:
@@ -29,7 +27,7 @@ def divide_gpus(world: World, cfg: Config) -> World:
     world.synchronize()
     world.barrier()
     if world.workers_per_gpu > 1:
-        free_bytes, _ = torch.cuda.mem_get_info(world.device)
+        free_bytes = free_gpu_bytes(world.device)
         _require_room(cfg, world, free_bytes)
         limit_allocator(world.device, free_bytes / world.workers_per_gpu)
     return world

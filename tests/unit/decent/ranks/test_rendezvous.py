@@ -5,10 +5,14 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent import World
+from config import load_config
+from decent import World, build_topology
 from decent.errors import SetupError
 from decent.ranks import rendezvous
 from decent.ranks.rendezvous import PROTOCOL, Greeting, choose_transport, find_node, require_compatible
+from decent.run.start import may_use_subgroups
+from decent.transport.channel import list_collectives
+from tests.support.launcher import ROOT
 
 CPU = Greeting("cpu", why_on_cpu="desk has no GPU", protocol=PROTOCOL)
 NVIDIA = Greeting("cuda", protocol=PROTOCOL)
@@ -69,3 +73,54 @@ def test_nccl_listens_on_loopback_when_nodes_exchange_through_host_memory(monkey
 
     settings = rendezvous._network_settings(World(0, 2, 0, 1, torch.device("cuda"), transport="host"), None)
     assert settings == {"GLOO_SOCKET_IFNAME": "wg0", "NCCL_SOCKET_IFNAME": rendezvous.network.LOOPBACK_INTERFACE}
+
+
+ORDER = "NCCL_LAUNCH_ORDER_IMPLICIT"
+TRACKING = "RCCL_ENABLE_CONTEXT_TRACKING"
+
+
+@pytest.mark.parametrize(
+    ("hip", "has_concurrent_groups", "users_variables", "added"),
+    [
+        (None, True, {}, {ORDER}),
+        (None, False, {}, {ORDER}),
+        ("7.2", True, {}, {ORDER, TRACKING}),
+        ("7.2", False, {}, set()),
+        ("7.2", False, {ORDER: "1"}, {TRACKING}),
+        ("7.2", True, {ORDER: "0"}, set()),
+        ("7.2", True, {TRACKING: "0"}, set()),
+    ],
+)
+def test_rccl_orders_launches_only_if_needed_and_never_without_its_context(
+    monkeypatch, hip, has_concurrent_groups, users_variables, added
+):
+    monkeypatch.setattr(torch.version, "hip", hip)
+    for name in (ORDER, TRACKING):
+        monkeypatch.setenv(name, users_variables.get(name, ""))
+
+    settings = rendezvous.nccl_settings(has_concurrent_groups=has_concurrent_groups)
+    assert settings.keys() & {ORDER, TRACKING} == added
+
+
+@pytest.mark.parametrize(
+    ("config", "overrides", "n_nodes", "expected"),
+    [
+        ("gpt2-small", [], 4, False),
+        ("gpt2-small", ["train.backend=diloco"], 4, False),
+        ("islands-gpt2-small", [], 4, True),
+        ("decent-gpt2-small", [], 4, True),
+        ("decent-gpt2-small", ["train.topology_node_size=2"], 1, True),
+        ("decent-gpt2-small", [], 1, False),
+        ("decent-gpt2-small", ["train.topology=ring"], 4, False),
+        ("decent-gpt2-small", ["train.topology=exp"], 3, False),
+    ],
+)
+def test_subgroups_are_foreseen_where_the_topology_has_them(config, overrides, n_nodes, expected):
+    cfg = load_config(ROOT / f"config/{config}.toml", overrides)
+    n_workers = 4 * n_nodes
+    assert may_use_subgroups(World(0, n_workers, 0, 4, torch.device("cuda")), cfg) == expected
+
+    train = cfg.train
+    if train.backend_facts.gossips:
+        topology = build_topology(train.topology, n_workers, train.topology_node_size or 4, train.workers_per_island(4))
+        assert bool(list_collectives(topology)) == expected

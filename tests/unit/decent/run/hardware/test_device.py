@@ -92,3 +92,14 @@ def test_threads_follow_the_cpu_quota_unless_they_are_set(
 
     device.limit_threads(n_workers)
     assert limits == expected
+
+
+@pytest.mark.parametrize(("is_integrated", "total_gib", "free_gib"), [(0, 120, 2), (1, 120, 100), (1, 16, 16)])
+def test_cached_files_count_as_free_memory_of_an_integrated_gpu(
+    monkeypatch, tmp_path, is_integrated, total_gib, free_gib
+):
+    (tmp_path / "meminfo").write_text(f"MemFree: {2 * 2**20} kB\nMemAvailable: {100 * 2**20} kB\n")
+    monkeypatch.setattr(device, "MEMINFO", tmp_path / "meminfo")
+    monkeypatch.setattr(torch.cuda, "mem_get_info", lambda _: (2 * GIB, total_gib * GIB))
+    monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _: MagicMock(is_integrated=is_integrated))
+    assert device.free_gpu_bytes(CUDA) == free_gib * GIB
