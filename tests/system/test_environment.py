@@ -165,6 +165,15 @@ def test_new_environment_shares_the_gpu_build(machine, outer, build, inner):
     assert machine.versions("demo") == {outer: "1", inner: "2"}
 
 
+def test_pytest_ignores_the_plugins_beside_a_shared_build(machine):
+    machine.install("system", torch=ROCM_BUILD, demo="1")
+    packages = machine.packages("system")
+    (packages / "demo-1.dist-info/entry_points.txt").write_text("[pytest11]\ndemo = demo.removed_in_version_2\n")
+
+    output = machine.use_environment(then=f"PYTHONPATH={packages} {sys.executable} -m pytest --help")
+    assert "--numprocesses" in output
+
+
 def test_notebook_without_torch_gets_the_pin_and_loses_its_plotting_backend(machine):
     machine.env["MPLBACKEND"] = "module://matplotlib_inline.backend_inline"
     assert "MPLBACKEND" not in machine.use_environment(then="env")
