@@ -62,7 +62,8 @@ def _compile(library: Path, *arguments: str | Path) -> None:
 
 
 def _find_cuda_headers() -> Path:
-    return find_package("nvidia.cu13") / "include"
+    is_cuda_13 = importlib.util.find_spec("nvidia.cu13") is not None
+    return find_package("nvidia.cu13" if is_cuda_13 else "nvidia.cuda_runtime") / "include"
 
 
 def _list_functions() -> list[str]:
