@@ -15,12 +15,11 @@ from statistics import mean
 import numpy as np
 
 from scripts.common.command_line import make_parser, with_exit_code
+from scripts.common.loss_curve import Curve, steps_to_reach
 from scripts.common.markdown_table import markdown
 from scripts.experiments import read_results
 from scripts.lab.plan import read_plan
 from scripts.lab.trials import Row, configure
-
-Curve = dict[int, float]  # The mean final loss of the runs of each number of steps.
 
 
 @with_exit_code
@@ -70,18 +69,6 @@ def read_curves(path: Path, name: str) -> dict[int, Curve]:
         n_steps = configure(config, trials[0]).train.n_steps
         curves[trials[0].workers][n_steps] = mean(losses[variant])
     return dict(sorted(curves.items()))
-
-
-def steps_to_reach(loss: float, curve: Curve) -> float:
-    """Return the length of a run that ends at this loss. Raise a ValueError instead of extrapolating."""
-    steps = sorted(curve, reverse=True)
-    losses = [curve[n_steps] for n_steps in steps]
-    if losses != sorted(losses):
-        raise ValueError(f"a longer run has ended at a higher loss, so the steps are ambiguous: {curve}")
-    if not losses[0] <= loss <= losses[-1]:
-        raise ValueError(f"--loss {loss:g}: the runs have ended between {losses[0]:.3f} and {losses[-1]:.3f}")
-
-    return float(np.exp(np.interp(loss, losses, np.log(steps))))
 
 
 if __name__ == "__main__":

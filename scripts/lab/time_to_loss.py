@@ -2,12 +2,11 @@
 
 import math
 from pathlib import Path
-from typing import Literal, NamedTuple
 
 from config import load_config
 from decent.runtime_model import predict
 from scripts.common.hardware import assume_hardware, choose_rows, configured_method, plan_work, resolve_auto
-from scripts.lab.speedup import Curve, steps_to_reach
+from scripts.common.loss_curve import Curve, find_speedup
 from scripts.predict import parse_bandwidth
 
 LOSS_TOLERANCE = 0.01  # Another seed, or another CPU's rounding, moves a loss by up to this much.
@@ -16,31 +15,6 @@ LOSS_TOLERANCE = 0.01  # Another seed, or another CPU's rounding, moves a loss b
 _N_NODES = 4
 _GPUS_PER_NODE = 4
 _GPU = "A100"
-
-
-class Speedup(NamedTuple):
-    """A ratio of times. If the loss lies outside DDP's runs, it is only known to be "over" or "under" the value."""
-
-    value: float
-    bound: Literal["", "over", "under"] = ""
-
-    def __str__(self) -> str:
-        return f"{self.bound} {self.value:.2f}".lstrip()
-
-
-def find_speedup(loss: float, ddp_curve: Curve, step_speedup: float) -> Speedup:
-    """Return the speedup of a method that ends at `loss` after as many steps as DDP's longest run.
-
-    Args:
-        step_speedup: DDP's step time divided by the method's.
-    """
-    shortest = min(ddp_curve)
-    longest = max(ddp_curve)
-    if loss < ddp_curve[longest]:
-        return Speedup(step_speedup, "over")
-    if loss > ddp_curve[shortest]:
-        return Speedup(step_speedup * shortest / longest, "under")
-    return Speedup(step_speedup * steps_to_reach(loss, ddp_curve) / longest)
 
 
 def describe_speedup(loss: float, ddp_curve: Curve, step_speedup: float) -> str:

@@ -5,7 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scripts import predict
-from scripts.lab.time_to_loss import Speedup, describe_speedup, find_speedup, predict_step_s
+from scripts.common.loss_curve import Speedup, find_speedup
+from scripts.lab.time_to_loss import describe_speedup, predict_step_s
 from tests.support.launcher import ROOT
 
 DDP = {500: 3.2, 700: 3.1, 1000: 3.0}

@@ -1,0 +1,146 @@
+"""The conclusion of `plot`: how many times sooner than DDP another method has reached its final loss.
+
+Two curves cannot show that, because most of a run's last gains come from the decay of its learning rate. So it takes
+finished runs of DDP with several lengths.
+"""
+
+import re
+from collections import defaultdict
+from itertools import pairwise
+from statistics import fmean
+from typing import NamedTuple
+
+from scripts.common.loss_curve import Speedup, find_speedup
+from scripts.common.run_files import RunFiles, name_backend, read_recorded_facts
+from scripts.common.run_table import find_caveat, is_number, name_directory, shorten_name
+
+# Every start of a run logs these: see log_method_and_model() in decent/run/reporting/summary.py.
+_HARDWARE_LINE = re.compile(r"\] Backend: .*; (\d+) workers? on (\d+) nodes?, (.*), torch ")
+_SHARED_GPUS_LINE = "] Shared GPUs: "
+
+
+class _Hardware(NamedTuple):
+    n_workers: int
+    n_nodes: int
+    device: str
+    shares_gpus: bool
+
+
+def describe_speedups(runs: list[RunFiles]) -> list[str]:
+    """Return a sentence for each finished run of another method, if comparable runs of DDP have several lengths."""
+    finished = {run.directory.resolve(): run for run in runs if _is_finished(run)}  # A run may be named twice.
+    ddp_runs = [run for run in finished.values() if _is_ddp(run)]
+    other_runs = [run for run in finished.values() if not _is_ddp(run)]
+
+    sentences = []
+    for run in other_runs:
+        references = _choose_references([ddp for ddp in ddp_runs if _are_comparable(run, ddp)])
+        if len(references) > 1:
+            sentences.append(_compare(run, references))
+    return sentences
+
+
+def _is_finished(run: RunFiles) -> bool:
+    if not run.evaluations:
+        return False
+    last = run.evaluations[-1]
+    return last["step"] == run.config["train.n_steps"] and is_number(last["val_loss"])
+
+
+def _is_ddp(run: RunFiles) -> bool:
+    return run.config["train.backend"] == name_backend("pytorchddp")
+
+
+def _are_comparable(a: RunFiles, b: RunFiles) -> bool:
+    """Return whether two runs have the same model, data, batch and evaluation."""
+    keys = {key for key in a.config.keys() | b.config.keys() if key.startswith("model.")}
+    keys |= {"init_from", "train.global_batch_size"}
+    if any(a.config.get(key) != b.config.get(key) for key in keys) or find_caveat([a, b]):
+        return False
+
+    facts_a = read_recorded_facts(a.directory)
+    facts_b = read_recorded_facts(b.directory)
+    if facts_a and facts_b:
+        return facts_a.training_data == facts_b.training_data
+    return True  # find_caveat() has compared their paths.
+
+
+def _choose_references(ddp_runs: list[RunFiles]) -> dict[int, list[RunFiles]]:
+    """Return the seeds of DDP's best settings for each number of steps, fewest steps first."""
+    seeds_by_settings: dict[str, list[RunFiles]] = defaultdict(list)
+    for run in ddp_runs:
+        settings = {key: value for key, value in run.config.items() if key.startswith("train.") and key != "train.seed"}
+        seeds_by_settings[str(settings)].append(run)
+
+    references: dict[int, list[RunFiles]] = {}
+    for seeds in sorted(seeds_by_settings.values(), key=lambda seeds: _mean_at_end(seeds, "val_loss")):
+        references.setdefault(seeds[0].config["train.n_steps"], seeds)
+    return dict(sorted(references.items()))
+
+
+def _mean_at_end(runs: list[RunFiles], metric: str) -> float:
+    return fmean(run.evaluations[-1][metric] for run in runs)
+
+
+def _compare(run: RunFiles, references: dict[int, list[RunFiles]]) -> str:
+    name = shorten_name(name_directory(run))
+    curve = {n_steps: _mean_at_end(seeds, "val_loss") for n_steps, seeds in references.items()}
+    for shorter, longer in pairwise(curve):
+        if curve[longer] >= curve[shorter]:
+            return (
+                f"{name} cannot be compared with DDP, whose run of {longer:,} steps has ended no lower than "
+                f"that of {shorter:,}"
+            )
+
+    why_not_time = _explain_incomparable_times([run, *(ddp for seeds in references.values() for ddp in seeds)])
+    cost = "step" if why_not_time else "total_train_time_s"
+    last = run.evaluations[-1]
+    cost_ratio = _mean_at_end(references[max(references)], cost) / last[cost]
+    speedup = find_speedup(last["val_loss"], curve, cost_ratio)
+
+    measure = f"steps and not in time, because {why_not_time}" if why_not_time else "training time"
+    return f"{name} reached its final loss {_format_speedup(speedup)} than DDP, in {measure}"
+
+
+def _format_speedup(speedup: Speedup) -> str:
+    if speedup.value >= 1:
+        qualifier = {"": "", "over": "at least ", "under": "at most "}[speedup.bound]
+        return f"{qualifier}{speedup.value:.2f} times sooner"
+
+    qualifier = {"": "", "over": "at most ", "under": "at least "}[speedup.bound]
+    return f"{qualifier}{1 / speedup.value:.2f} times later"
+
+
+def _explain_incomparable_times(runs: list[RunFiles]) -> str | None:
+    """Return why the runs' times say nothing about their methods, if there is a reason."""
+    by_run = [_read_hardware(run) for run in runs]
+    all_hardware = {hardware for starts in by_run for hardware in starts}
+
+    if not all(by_run):
+        return "the hardware of a run is unknown"
+    if any(hardware.shares_gpus for hardware in all_hardware):
+        return "workers have shared GPUs"
+    if all(hardware.n_nodes == 1 for hardware in all_hardware):
+        return "the runs had one node"
+    if len(all_hardware) > 1:
+        return "the runs' hardware differs"
+    if not all(run.evaluations[-1].get("total_train_time_s") for run in runs):
+        return "a run has recorded no time"
+    return None
+
+
+def _read_hardware(run: RunFiles) -> list[_Hardware]:
+    """Return the hardware of each start of a run, or nothing if its log does not cover all its steps."""
+    if run.config.get("checkpoint"):
+        return []
+
+    try:
+        log = (run.directory / "train.log").read_text(encoding="utf-8", errors="replace")
+    except OSError:
+        return []
+
+    shares_gpus = _SHARED_GPUS_LINE in log
+    return [
+        _Hardware(n_workers=int(n_workers), n_nodes=int(n_nodes), device=device, shares_gpus=shares_gpus)
+        for n_workers, n_nodes, device in _HARDWARE_LINE.findall(log)
+    ]

@@ -1,0 +1,118 @@
+"""scripts/common/run_speedups.py: the sentence with which `plot` compares a run with DDP."""
+
+import json
+from math import nan
+
+import pytest
+
+from scripts import plot
+from scripts.common.run_files import read_run
+from scripts.common.run_speedups import describe_speedups
+from tests.support.checkpoints import run_in
+from tests.support.run_dirs import write_run
+
+DDP = "train.backend=pytorchddp"
+CLUSTER = "[10:00:00  INFO] Backend: any (a, b); 16 workers on 4 nodes, NVIDIA A100, torch 2.13.0\n"
+ONE_NODE = CLUSTER.replace("4 nodes", "1 node")
+
+
+@pytest.fixture
+def make_run(tmp_path):
+    (tmp_path / "log").mkdir()
+
+    def make(name, *overrides, loss, n_steps=1000, step_s=2.0, log=CLUSTER, **metrics):
+        directory = write_run(tmp_path / "log" / name, f"train.n_steps={n_steps}", *overrides, losses=())
+        last = {"step": n_steps, "val_loss": loss, "total_train_time_s": n_steps * step_s, "val_sequences": 8}
+        (directory / "metrics.jsonl").write_text(json.dumps(last | metrics) + "\n")
+        if log:
+            (directory / "train.log").write_text(log)
+        return read_run(directory)
+
+    return make
+
+
+def make_ddp_runs(make_run, **options):
+    return [make_run("ddp", DDP, loss=3.0, **options), make_run("ddp-70", DDP, loss=3.1, n_steps=700, **options)]
+
+
+@pytest.mark.parametrize(
+    ("loss", "step_s", "n_steps", "verdict"),
+    [
+        (3.05, 1.0, 1000, "1.67 times sooner"),  # DDP needs sqrt(700 x 1,000) = 836.7 steps, or 1,673 s.
+        (3.05, 1.9, 1000, "1.14 times later"),  # 1,900 / 1,673
+        (3.05, 1.0, 1200, "1.39 times sooner"),  # 1,673 / 1,200
+        (3.02, 1.6, 1000, "1.16 times sooner"),  # 2 / 1.6 x 0.7^0.2
+        (2.9, 1.0, 1000, "at least 2.00 times sooner"),
+        (2.9, 2.5, 1000, "at most 1.25 times later"),
+        (3.2, 1.0, 1000, "at most 1.40 times sooner"),
+        (3.2, 2.1, 1000, "at least 1.50 times later"),
+    ],
+)
+def test_ratio_is_interpolated_between_ddps_runs_and_bounded_outside(make_run, loss, step_s, n_steps, verdict):
+    runs = [make_run("islands", loss=loss, step_s=step_s, n_steps=n_steps), *make_ddp_runs(make_run)]
+    assert describe_speedups(runs) == [f"log/islands reached its final loss {verdict} than DDP, in training time"]
+
+
+@pytest.mark.parametrize(
+    ("log", "ddp_log", "reason"),
+    [
+        (ONE_NODE, ONE_NODE, "one node"),
+        (CLUSTER + "[10:00:00  INFO] Shared GPUs: 16 workers take turns on 4\n", CLUSTER, "shared GPUs"),
+        (CLUSTER.replace("A100", "H100"), CLUSTER, "differs"),
+        (CLUSTER.replace("16 workers", "8 workers") + CLUSTER, CLUSTER, "differs"),
+        (CLUSTER, None, "unknown"),
+    ],
+)
+def test_steps_are_compared_if_times_cannot_be(make_run, log, ddp_log, reason):
+    runs = [make_run("islands", loss=3.05, step_s=1, log=log), *make_ddp_runs(make_run, log=ddp_log)]
+    [sentence] = describe_speedups(runs)
+    assert "1.20 times later than DDP, in steps" in sentence  # 1,000 / 836.7
+    assert reason in sentence
+
+
+@pytest.mark.parametrize("loss", [2.9, 3.05, 3.3])
+def test_longer_run_of_ddp_that_ends_higher_gives_no_ratio(make_run, loss):
+    runs = [make_run("islands", loss=loss), *make_ddp_runs(make_run), make_run("long", DDP, loss=3.2, n_steps=2000)]
+    [sentence] = describe_speedups(runs)
+    assert "2,000 steps" in sentence
+    assert "times" not in sentence
+
+
+@pytest.mark.parametrize(
+    ("overrides", "metrics"),
+    [
+        (["model.n_layers=3"], {}),
+        (["data_dir=other"], {}),
+        (["train.global_batch_size=64"], {}),
+        (["train.context_length=64"], {}),
+        ([], {"val_sequences": 9}),
+        ([], {"step": 500}),
+        ([], {"val_loss": nan}),
+    ],
+)
+def test_run_that_is_unfinished_or_not_comparable_is_left_out(make_run, overrides, metrics):
+    short = make_run("ddp-70", DDP, *overrides, loss=3.1, n_steps=700, **metrics)
+    assert describe_speedups([make_run("islands", loss=3.05), make_run("ddp", DDP, loss=3.0), short]) == []
+
+
+def test_ddp_counts_with_its_best_settings_and_the_mean_of_their_seeds(make_run):
+    runs = [
+        make_run("islands", loss=3.06, step_s=1),
+        make_run("untuned", DDP, "train.lr_schedule.lr=1", loss=3.09),
+        make_run("seed", DDP, "train.seed=1", loss=3.04),
+        *make_ddp_runs(make_run),
+    ]
+    [sentence] = describe_speedups(runs)
+    assert "1.67 times sooner" in sentence  # 3.06 lies halfway between 3.02 and 3.1.
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(("nodes", "ending"), [(2, "in training time"), (1, "one node")])
+def test_plot_finds_the_real_nodes_of_trained_runs(launcher, tmp_path, capsys, nodes, ending):
+    jobs = {"gossip": ["train.topology_node_size=1"], "ddp": [DDP], "short": [DDP, "train.n_steps=8"]}
+    runs = [run_in(tmp_path / name, launcher, *keys, n=2, nodes=nodes, code=0) for name, keys in jobs.items()]
+    assert plot.main([str(run.dir) for run in runs]) == 0
+
+    output = capsys.readouterr()
+    assert output.out == f"{runs[0].dir}/comparison.png\n"
+    assert output.err.endswith(f"{ending}\n")
