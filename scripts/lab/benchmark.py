@@ -32,15 +32,12 @@ class _Method(NamedTuple):
     """A way to train GPT-2 on the paper's cluster."""
 
     heading: str
-    variant: str  # The plan's variant that learns as this method does.
-    keys: str  # These override the [train] table of islands-gpt2-small.toml.
+    keys: str  # These override the [train] table of short-gpt2-small.toml.
 
 
-_DDP = _Method("DDP in 16 bits", _REFERENCE, f"{RESET} {RIVAL}")
-_GOSSIP = (
-    _Method("4 islands in int8", "4 workers, int8", "comm_dtype=int8 fragments=1"),
-    _Method("16 workers in float32", "16 workers, float32", f"{RESET} {AER}"),
-)
+_DDP = _Method("DDP in 16 bits", f"{RESET} {RIVAL}")
+_ISLANDS = _Method("4 islands in int8", "comm_dtype=int8 fragments=1")
+_WORKERS = _Method("16 workers in float32", f"{RESET} {AER}")
 
 
 class Outcome(NamedTuple):
@@ -68,9 +65,8 @@ def main(argv: list[str] | None) -> None:
     run_plan(plan_path, page=page)
     draw_sizes(_collect_gaps(sizes), control=_collect_gaps([control]), path=ROOT / "docs/img/sizes.png")
 
-    table = markdown(tabulate_speedups(sizes[-1]))
-    for path in (page, ROOT / "README.md"):
-        put_table(path, "time-to-loss", table)
+    table = markdown(tabulate_speedups(studies["middle"], islands_gap=read_shipped_gap(plan_path)))
+    put_table(page, "time-to-loss", table)
     print(table)
 
 
@@ -82,6 +78,16 @@ def read_outcomes(path: Path) -> dict[str, _Outcomes]:
     if any(study.missing_trials(results) for study in plan.studies.values()):
         raise ValueError(f"{path} is unfinished: run python -m decent experiments {path}")
     return {name: _read_study(plan.studies[name], results, config) for name in plan.summaries["sizes"]}
+
+
+def read_shipped_gap(path: Path) -> float:
+    """Return the gap of four workers at the middle size, with the embedding's rate as in short-gpt2-small.toml."""
+    plan, _ = read_plan(path)
+    losses = plan.studies["left-off"].reported_losses(read_results(path.with_suffix(".jsonl")))
+
+    gossip_loss = mean(losses["4 workers, without the embedding's factor"])
+    ddp_loss = mean(losses["DDP, without the embedding's factor"])
+    return gossip_loss - ddp_loss
 
 
 def _read_study(study: Study, results: Results, config: Path) -> _Outcomes:
@@ -110,17 +116,20 @@ def _collect_gaps(studies: list[_Outcomes]) -> dict[str, Gaps]:
     return gaps
 
 
-def tabulate_speedups(outcomes: _Outcomes) -> list[Row]:
+def tabulate_speedups(outcomes: _Outcomes, *, islands_gap: float) -> list[Row]:
     """Return a row per link, with each method's step time, and how many times sooner than DDP it reaches its loss."""
     ddp_curve = {run.n_steps: mean(run.losses) for name, run in outcomes.items() if name.startswith(_REFERENCE)}
+    losses = {
+        _ISLANDS: mean(outcomes[_REFERENCE].losses) + islands_gap,
+        _WORKERS: mean(outcomes["16 workers, float32"].losses),
+    }
 
     rows = []
     for gbit in _LINKS_GBIT:
-        step_s = {method: _predict_step_s(method, gbit) for method in (_DDP, *_GOSSIP)}
+        step_s = {method: _predict_step_s(method, gbit) for method in (_DDP, *losses)}
 
         row = {"Link": f"{gbit} Gbit/s"}
-        for method in _GOSSIP:
-            loss = mean(outcomes[method.variant].losses)
+        for method, loss in losses.items():
             row[method.heading] = describe_speedup(loss, ddp_curve, step_s[_DDP] / step_s[method])
         row["ms per step: DDP, islands, workers"] = ", ".join(f"{1e3 * seconds:.0f}" for seconds in step_s.values())
         rows.append(row)
@@ -129,7 +138,7 @@ def tabulate_speedups(outcomes: _Outcomes) -> list[Row]:
 
 def _predict_step_s(method: _Method, gbit: int) -> float:
     overrides = [f"train.{key}" for key in method.keys.split()]
-    return predict_step_s(ROOT / "config/islands-gpt2-small.toml", overrides, f"{gbit}gbit")
+    return predict_step_s(ROOT / "config/short-gpt2-small.toml", overrides, f"{gbit}gbit")
 
 
 if __name__ == "__main__":

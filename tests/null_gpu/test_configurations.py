@@ -30,13 +30,15 @@ class Setup(NamedTuple):
     joins: bool = False
 
 
-# The cluster's configurations give each of 16 GPUs 30 sequences.
+# The cluster's configurations give each of 16 GPUs 30 sequences, and llm.c's gives them 32.
 # The Llama comes last, so that it finds the graphs that test_micro_batch.py has meanwhile compiled in another process.
 SETUPS = [
     Setup("finetune", [T4], "train.compile=true"),
     Setup("decent-gpt2-small", [A100, A100], "train.global_batch_size=60"),
     Setup("gpt2-small", [A100, A100], "train.global_batch_size=60"),
     Setup("islands-gpt2-small", [A100, A100], "train.global_batch_size=60"),
+    Setup("short-gpt2-small", [A100, A100], "train.global_batch_size=60"),
+    Setup("llmc-gpt2-small", [A100, A100], "train.global_batch_size=64"),
     Setup("desktops", [RTX_4090, RTX_4060], joins=True),
     Setup("desktops-llama", [RTX_4090, RTX_4060], joins=True),
 ]
@@ -83,7 +85,7 @@ def test_configuration_trains_evaluates_saves_and_resumes(launcher, directory, r
         assert ("with loss scaling" in begun.log) == (card == T4)
         assert resumed.micro_batch_size == begun.micro_batch_size
         if card == A100:
-            assert begun.micro_batch_size == 30
+            assert begun.micro_batch_size == cfg.train.global_batch_size // len(setup.cards)
 
         predicted_bytes = predict_tensor_bytes(cfg, len(setup.cards), begun.micro_batch_size)
         record_property("memory", format_row(setup, cfg, card, begun, predicted_bytes))

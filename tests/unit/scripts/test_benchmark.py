@@ -1,10 +1,12 @@
 """The benchmark: its plan follows the protocol, and the docs show its stored runs."""
 
+import re
 import shutil
 
 import pytest
 from matplotlib.figure import Figure
 
+from config import load_config
 from scripts.experiments import read_results
 from scripts.lab import benchmark
 from scripts.lab.plan import read_plan
@@ -116,7 +118,6 @@ def test_command_leaves_the_pages_as_they_are_and_plots_every_seed(copy, monkeyp
     drawn = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
     for page, row in [
-        ("README.md", "| 25 Gbit/s  |"),
         ("docs/results/loss.md", "| 25 Gbit/s  |"),
         ("docs/results/loss.md", "| DDP, 70% of the tokens "),
         ("docs/results/loss.md", "| 4 workers, without the step scale "),
@@ -144,3 +145,26 @@ def test_command_leaves_the_pages_as_they_are_and_plots_every_seed(copy, monkeyp
 def test_unfinished_benchmark_is_refused_with_the_command_that_trains_it(copy, refusal):
     (copy / "docs/results/benchmark.jsonl").unlink()
     assert "python -m decent experiments" in refusal(benchmark.main)
+
+
+def test_readme_rounds_the_tables_speedups():
+    page = (ROOT / "docs/results/loss.md").read_text(encoding="utf-8")
+    at_100, at_25, at_10 = map(float, re.findall(r"\| \d+ Gbit/s +\| +([\d.]+)", page))
+    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+
+    assert round(at_10) == 2
+    assert 0.9 < at_100 < 1
+    assert (
+        f"twice as fast as that DDP at 10 Gbit/s, about {at_25:.1f} times as fast at 25, and a little later" in readme
+    )
+    assert f"ends {benchmark.read_shipped_gap(PATH):.2f} above DDP" in readme
+
+
+def test_short_file_has_the_settings_behind_the_speedups():
+    shipped = load_config(ROOT / "config/short-gpt2-small.toml").train
+    measured = configure(CONFIG, first_trials("left-off")["4 workers, without the embedding's factor"]).train
+
+    for key in ("optim", "step_scale", "topology", "sampling", "average_moments_every", "grad_norm_clip"):
+        assert shipped.model_dump()[key] == measured.model_dump()[key], key
+    for schedule in (shipped.lr_schedule, measured.lr_schedule):
+        assert schedule.eta_min == pytest.approx(schedule.lr / 10)

@@ -46,8 +46,8 @@ def test_readme_quotes_the_speedups_over_ddp_with_one_process_per_node():
         gossip = results_of(paper_speed.Setup(gbit))[paper_speed.GOSSIP]
         ddp = results_of(paper_speed.Setup(gbit, (paper_speed.DDP, paper_speed.DDP_16BIT), n_processes=1))
 
-        [row] = [line for line in readme.splitlines() if line.startswith("|") and f" at {gbit} Gbit/s" in line]
-        quoted = re.findall(r"\d\.\d+", row.split("|")[3])
+        [row] = [line for line in readme.splitlines() if line.startswith(f"| {gbit} Gbit/s")]
+        quoted = re.findall(r"\d\.\d+", row)
         assert quoted == [f"{result['ms'] / gossip['ms']:.2f}" for result in ddp.values()]
 
 
