@@ -16,8 +16,8 @@ OLDEST_SUPPORTED = "2.10"  # as in pyproject.toml
 
 
 def find_kept_version(torch: Distribution, pin: str) -> str:
-    """Return the version of a supported GPU build, or of any build that is newer than the pin, and otherwise ""."""
-    if _is_supported(torch) and _is_gpu_build():
+    """Return the version of the user's supported GPU build, or of any build newer than the pin, and otherwise ""."""
+    if _is_supported(torch) and not _is_from_scripts(torch) and _is_gpu_build():
         return torch.version  # With a suffix such as +rocm7.2, pip cannot take another build for it.
     if _release(torch.version) > _release(pin):
         return torch.version.partition("+")[0]
@@ -51,6 +51,12 @@ def share_gpu_build(torch: Distribution, environment: Path) -> None:
 
 def _is_supported(torch: Distribution) -> bool:
     return _release(torch.version) >= _release(OLDEST_SUPPORTED)
+
+
+def _is_from_scripts(torch: Distribution) -> bool:
+    """Return whether this is PyPI's build, whose version has no suffix, in an environment that the scripts created."""
+    is_inside = Path(str(torch.locate_file(""))).is_relative_to(sys.prefix)
+    return Path(sys.prefix, ".ours").exists() and is_inside and "+" not in torch.version
 
 
 def _is_gpu_build() -> bool:

@@ -4,6 +4,7 @@ Two curves cannot show that, because most of a run's last gains come from the de
 finished runs of DDP with several lengths.
 """
 
+import math
 import re
 from collections import defaultdict
 from itertools import pairwise
@@ -34,8 +35,9 @@ def describe_speedups(runs: list[RunFiles]) -> list[str]:
 
     sentences = []
     for run in other_runs:
-        references = _choose_references([ddp for ddp in ddp_runs if _are_comparable(run, ddp)])
-        if len(references) > 1:
+        references = [ddp for ddp in ddp_runs if _are_comparable(run, ddp)]
+        lengths = {ddp.config["train.n_steps"] for ddp in references}
+        if len(lengths) > 1:
             sentences.append(_compare(run, references))
     return sentences
 
@@ -65,26 +67,23 @@ def _are_comparable(a: RunFiles, b: RunFiles) -> bool:
     return True  # find_caveat() has compared their paths.
 
 
-def _choose_references(ddp_runs: list[RunFiles]) -> dict[int, list[RunFiles]]:
-    """Return the seeds of DDP's best settings for each number of steps, fewest steps first."""
-    seeds_by_settings: dict[str, list[RunFiles]] = defaultdict(list)
-    for run in ddp_runs:
+def _find_best_by_length(runs: list[RunFiles], metric: str) -> dict[int, float]:
+    """Return the lowest final value of a metric for each number of steps, fewest first. Seeds count as their mean."""
+    values_by_settings: dict[tuple[int, str], list[float]] = defaultdict(list)
+    for run in runs:
         settings = {key: value for key, value in run.config.items() if key.startswith("train.") and key != "train.seed"}
-        seeds_by_settings[str(settings)].append(run)
+        values_by_settings[run.config["train.n_steps"], str(settings)].append(run.evaluations[-1][metric])
 
-    references: dict[int, list[RunFiles]] = {}
-    for seeds in sorted(seeds_by_settings.values(), key=lambda seeds: _mean_at_end(seeds, "val_loss")):
-        references.setdefault(seeds[0].config["train.n_steps"], seeds)
-    return dict(sorted(references.items()))
-
-
-def _mean_at_end(runs: list[RunFiles], metric: str) -> float:
-    return fmean(run.evaluations[-1][metric] for run in runs)
+    best: dict[int, float] = {}
+    for (n_steps, _), values in sorted(values_by_settings.items()):
+        best[n_steps] = min(fmean(values), best.get(n_steps, math.inf))
+    return best
 
 
-def _compare(run: RunFiles, references: dict[int, list[RunFiles]]) -> str:
+def _compare(run: RunFiles, ddp_runs: list[RunFiles]) -> str:
+    """Return the sentence. If DDP has run with several settings, it counts with its lowest loss and its lowest time."""
     name = shorten_name(name_directory(run))
-    curve = {n_steps: _mean_at_end(seeds, "val_loss") for n_steps, seeds in references.items()}
+    curve = _find_best_by_length(ddp_runs, "val_loss")
     for shorter, longer in pairwise(curve):
         if curve[longer] >= curve[shorter]:
             return (
@@ -92,11 +91,11 @@ def _compare(run: RunFiles, references: dict[int, list[RunFiles]]) -> str:
                 f"that of {shorter:,}"
             )
 
-    why_not_time = _explain_incomparable_times([run, *(ddp for seeds in references.values() for ddp in seeds)])
+    why_not_time = _explain_incomparable_times([run, *ddp_runs])
     cost = "step" if why_not_time else "total_train_time_s"
     last = run.evaluations[-1]
-    cost_ratio = _mean_at_end(references[max(references)], cost) / last[cost]
-    speedup = find_speedup(last["val_loss"], curve, cost_ratio)
+    ddp_cost = _find_best_by_length(ddp_runs, cost)[max(curve)]
+    speedup = find_speedup(last["val_loss"], curve, ddp_cost / last[cost])
 
     measure = f"steps and not in time, because {why_not_time}" if why_not_time else "training time"
     return f"{name} reached its final loss {_format_speedup(speedup)} than DDP, in {measure}"

@@ -10,7 +10,7 @@
 
 Every machine is one worker of train.py with a directory of its own. This script takes the place of the agents: it
 starts the workers anew for each stage, which ends with a real signal. Finished runs are appended to
-docs/results/membership.jsonl, and are not repeated. docs/results/loss.md has the findings.
+docs/results/membership.jsonl, and are not repeated. docs/results/loss.md has the main findings.
 """
 
 import argparse

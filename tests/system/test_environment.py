@@ -18,6 +18,7 @@ pytestmark = pytest.mark.timeout(300)
 PIP = Path(find_spec("pip").origin).parent
 PYTHON = f"python{sysconfig.get_python_version()}"
 ROCM_BUILD = "2.12.1+rocm7.2"
+PYPIS_GPU_BUILD = "2.11.0"
 CONTAINER_BUILD = "2.12.0a0+cu130.nv26"
 
 
@@ -35,9 +36,10 @@ def write_wheel(directory, name, version, files=None):
 
 
 def write_torch(directory, version):
+    is_for_cuda = "+cu" in version or version == PYPIS_GPU_BUILD
     files = {
         "torch/__init__.py": f"from . import version; __version__ = {version!r}",
-        "torch/version.py": f"cuda = {'+cu' in version}; hip = {'+rocm' in version}",
+        "torch/version.py": f"cuda = {is_for_cuda}; hip = {'+rocm' in version}",
         "torch/distributed/run.py": "import sys; print(sys.prefix)",
     }
     return write_wheel(directory, "torch", version, files)
@@ -140,10 +142,12 @@ def test_scripts_change_no_package_of_a_users_environment(machine):
         (False, "2.14.1+cu126", "2.14.1+cu126"),
         (True, "2.9.1", "2.13.0"),
         (True, "2.12.1+cpu", "2.13.0"),
-        (False, ROCM_BUILD, ROCM_BUILD),
+        (True, ROCM_BUILD, ROCM_BUILD),
+        (True, PYPIS_GPU_BUILD, "2.13.0"),
+        (False, PYPIS_GPU_BUILD, PYPIS_GPU_BUILD),
     ],
 )
-def test_scripts_keep_a_torch_only_if_it_is_newer_than_the_pin_or_a_gpu_build(machine, is_ours, before, after):
+def test_scripts_keep_a_torch_only_if_it_is_newer_than_the_pin_or_the_users_gpu_build(machine, is_ours, before, after):
     machine.install(".venv", torch=before)
     if is_ours:
         (machine.directory / ".venv/.ours").touch()

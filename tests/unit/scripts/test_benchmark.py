@@ -154,9 +154,7 @@ def test_readme_rounds_the_tables_speedups():
 
     assert round(at_10) == 2
     assert 0.9 < at_100 < 1
-    assert (
-        f"twice as fast as that DDP at 10 Gbit/s, about {at_25:.1f} times as fast at 25, and a little later" in readme
-    )
+    assert f"twice as fast as DDP at 10 Gbit/s, about {at_25:.1f} times as fast at 25, and slightly more" in readme
     assert f"ends {benchmark.read_shipped_gap(PATH):.2f} above DDP" in readme
 
 

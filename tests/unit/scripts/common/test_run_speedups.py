@@ -106,6 +106,12 @@ def test_ddp_counts_with_its_best_settings_and_the_mean_of_their_seeds(make_run)
     assert "1.67 times sooner" in sentence  # 3.06 lies halfway between 3.02 and 3.1.
 
 
+def test_slower_variant_of_ddp_does_not_raise_the_speedup(make_run):
+    slower = make_run("slower", DDP, "train.amp=false", loss=2.9999, step_s=4)
+    [sentence] = describe_speedups([make_run("islands", loss=3.05, step_s=1), slower, *make_ddp_runs(make_run)])
+    assert "1.67 times sooner" in sentence
+
+
 @pytest.mark.extended
 @pytest.mark.parametrize(("nodes", "ending"), [(2, "in training time"), (1, "one node")])
 def test_plot_finds_the_real_nodes_of_trained_runs(launcher, tmp_path, capsys, nodes, ending):
