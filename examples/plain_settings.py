@@ -8,7 +8,7 @@ FOLLOWED_KEYS = """
     dataset data_dir log_dir log.run_name log.eval_interval log.eval_steps log.eval_full
     train.backend train.topology train.topology_node_size train.device train.compile train.amp train.seed
     train.n_steps train.max_tokens train.global_batch_size train.micro_batch_size train.context_length train.sampling
-    train.grad_norm_clip train.average_moments_every
+    train.grad_norm_clip train.stop_on_nan train.average_moments_every
     train.optim.name train.optim.betas train.optim.eps train.optim.weight_decay train.optim.accum_steps
     train.optim.nesterov train.optim.momentum train.optim.embedding_lr_factor train.optim.embedding_beta2
     train.lr_schedule.name train.lr_schedule.lr train.lr_schedule.eta_min
@@ -18,8 +18,7 @@ FOLLOWED_KEYS = """
 
 # These do not change the weights.
 IGNORED_KEYS = """
-    in_memory log.* train.profile train.stop_on_nan train.timeout_s train.silence_limit_s train.transport
-    train.share_gpus
+    in_memory log.* train.profile train.timeout_s train.silence_limit_s train.transport train.share_gpus
 """.split()
 
 

@@ -1,6 +1,6 @@
 """The paper's experiment in one file: GPT-2 with torch's DDP or with gossip, from the same TOML files as train.py.
 
-    torchrun --standalone --nproc_per_node=4 -m examples.plain_train config/decent-gpt2-small.toml [KEY=VALUE ...]
+    torchrun --standalone --nproc_per_node=4 examples/plain_train.py config/decent-gpt2-small.toml [KEY=VALUE ...]
 
 config/gpt2-small.toml gives the DDP baseline. Both reach train.py's parameters up to rounding. There is no resume and
 no W&B. This is no measure of speed: PlainGossip sends the whole model to every peer, far more than DecentDP sends.
@@ -18,8 +18,11 @@ import torch.distributed as dist
 from loguru import logger
 from torch.nn.parallel import DistributedDataParallel
 
+sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+
 from config import load_config
 from data.loader import Split, TokenDataset
+from decent.files.atomic import new_file
 from decent.settings.batch_sizes import choose_micro_batch_size, local_batch_size
 from decent.topology import build_topology
 from examples.plain_gossip import PlainGossip
@@ -106,6 +109,7 @@ def estimate_loss(split: Split) -> float:
 
 
 total_time_s = 0.0
+exit_code = 0
 for first_step in range(0, train.n_steps, cfg.log.eval_interval):
     # Train until the next evaluation.
     steps = range(first_step, min(first_step + cfg.log.eval_interval, train.n_steps))
@@ -150,8 +154,15 @@ for first_step in range(0, train.n_steps, cfg.log.eval_interval):
         f"({1000 * time_s / len(steps):.3f} ms/step), Total train time: {total_time_s:.3f} s"
     )
 
+    # All workers have the same losses, so they stop together.
+    is_finite = math.isfinite(val_loss + train_loss)
+    if train.stop_on_nan and not is_finite:
+        logger.error(f"the loss is not finite at step {steps.stop}, so training stops: lower train.lr_schedule.lr")
+        exit_code = 1
+        break
+
     # Save the latest mean in the format of train.py's best model, for `python -m decent sample`.
-    if rank == 0:
+    if rank == 0 and is_finite:
         saved = {
             "model": mean_gpt.state_dict(),
             "model_config": cfg.model.model_dump(),
@@ -160,9 +171,12 @@ for first_step in range(0, train.n_steps, cfg.log.eval_interval):
             "step": steps.stop,
             "val_loss": val_loss,
         }
-        torch.save(saved, model_path)
+        with new_file(model_path) as file:  # A kill or a full disk leaves the previous model.
+            torch.save(saved, file)
         logger.info(f"Saved model to {model_path}")
 
 if isinstance(model, PlainGossip):
     model.mix()  # The last exchange must end before the connections close.
 dist.destroy_process_group()
+if exit_code:
+    sys.exit(exit_code)

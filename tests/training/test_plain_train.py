@@ -1,11 +1,15 @@
 """examples/plain_train.py is a second, independent loop: it reaches train.py's parameters, or refuses the settings."""
 
 import shutil
+import subprocess
+import sys
 
 import pytest
+import torch
 
 from data.vocabulary import OwnEncoding, keep_encoding
 from scripts import sample
+from tests.support.faults import as_source
 from tests.support.launcher import ROOT, VOCAB_SIZE, assert_refused
 from tests.support.plain_train import LARGE_EPS, PLAIN_TRAIN_PY, assert_same_training, saved_model_path
 
@@ -78,3 +82,42 @@ def test_sample_reads_the_saved_model_with_its_tokenizer(launcher, tmp_path, cap
 
     assert sample.main([str(saved_model_path(run)), "--prompt", "<7>"]) == 0
     assert "<7><" in capsys.readouterr().out
+
+
+def after_step_7(fault):
+    import itertools
+    import resource
+
+    from torch.optim.optimizer import register_optimizer_step_post_hook
+
+    steps = itertools.count(1)
+
+    def inject(optimizer, *_):
+        if next(steps) != 7:
+            return
+        if fault == "NaN":
+            optimizer.param_groups[0]["params"][0].data.fill_(float("nan"))
+        else:
+            resource.setrlimit(resource.RLIMIT_FSIZE, (9000, 9000))
+
+    register_optimizer_step_post_hook(inject)
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize(
+    ("fault", "stops_on_nan", "n_workers", "code"),
+    [("NaN", "true", 2, 1), ("NaN", "false", 1, 0), ("full disk", "true", 1, 1)],
+)
+def test_saved_model_survives_a_fault(launcher, fault, stops_on_nan, n_workers, code):
+    options = {"train_py": PLAIN_TRAIN_PY, "first": as_source(after_step_7, fault)}
+    run = launcher.run(f"train.stop_on_nan={stops_on_nan}", n=n_workers, code=code, **options)
+
+    assert torch.load(saved_model_path(run))["step"] == 5
+    assert ("Step 12" in run.errors[0]) == (code == 0)
+
+
+@pytest.mark.extended
+def test_it_starts_by_its_path_in_a_checkout(launcher, tmp_path):
+    command = [sys.executable, *launcher.arguments(None, ("train.n_steps=3",), PLAIN_TRAIN_PY)]
+    subprocess.run(command, cwd=tmp_path, env=launcher.environment(tmp_path, {"PYTHONPATH": ""}), check=True)
+    assert list(tmp_path.glob("log/plain-*.pth"))
