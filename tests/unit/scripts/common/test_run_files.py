@@ -4,7 +4,7 @@ import json
 import re
 
 from config import load_config
-from scripts.common.run_files import read_run
+from scripts.common.run_files import count_workers, read_recorded_facts, read_run
 from tests.support.launcher import ROOT
 from tests.support.models import save_model
 
@@ -17,6 +17,20 @@ def test_missing_token_counts_come_from_the_configuration(tmp_path):
     evaluations = [{"step": 10}, {"step": 20, "tokens": 999}]
     (tmp_path / "metrics.jsonl").write_text("".join(json.dumps(e) + "\n" for e in evaluations))
     assert [e["tokens"] for e in read_run(tmp_path).evaluations] == [10 * 32 * 128, 999]
+
+
+def test_emergency_checkpoint_tells_the_data_but_not_the_number_of_workers(tmp_path):
+    def write_index(name, n_files, **about):
+        position = {"order": "a; random", "datasets": [{"train": "a", "val": "b"}]}
+        index = {"about": {"data_position": position, **about}, "workers": [{}] * n_files}
+        (tmp_path / "checkpoint" / name).mkdir(parents=True)
+        (tmp_path / "checkpoint" / name / "index.json").write_text(json.dumps(index))
+
+    write_index("step-000000018-left", 1, left=True)
+    assert read_recorded_facts(tmp_path)[:3] == (None, "a", "b")
+
+    write_index("step-000000015", 4)
+    assert count_workers(tmp_path) == read_recorded_facts(tmp_path).n_workers == 4
 
 
 def test_python_example_in_the_docs_generates_text(tmp_path, monkeypatch, capsys):
