@@ -17,6 +17,8 @@ from decent.run.weights.best_model import Score
 MIN_LOSS_SCALE = 1  # With a lower scale, most gradients underflow, and the scaler needs 2,000 steps to double it.
 _INITIAL_LOSS_SCALE = 2.0**16  # GradScaler's default
 _COLLAPSE_RATIO = 16  # A sound run halves its scale once or twice before the scaler doubles it again.
+_FIRST_LEVEL_STEPS = 30  # The first scale that holds for this many steps is the run's level.
+_LOWER_LEVEL_STEPS = 200  # A later one must hold for longer, because a collapse may pause.
 
 
 @dataclass
@@ -44,9 +46,9 @@ class EarlyStopping:
 class LossScaleWatch:
     """Fails a float16 run whose gradients stay NaN. The scaler would skip all updates, and halve its scale forever.
 
-    While the scale is falling, or is far below the level at which it last grew, checkpoints do not count as sound. So
-    they displace no earlier ones, and no advice names them. A resumed run does not know that level, and assumes that
-    it is at least the initial scale.
+    While the scale is falling, or is far below the level at which it last grew or settled, checkpoints do not count as
+    sound. So they displace no earlier ones, and no advice names them. Until a process has seen such a level, it assumes
+    at least the initial scale.
     """
 
     def __init__(self, log: RunLog, scaler: GradScaler, first_step: int) -> None:
@@ -54,6 +56,7 @@ class LossScaleWatch:
         self._scaler = scaler
         self._scale = scaler.get_scale()  # at the last check
         self._sound_scale = max(self._scale, _INITIAL_LOSS_SCALE)
+        self._steps_to_settle = _FIRST_LEVEL_STEPS
         self._checked_step = first_step
         self._last_update = first_step  # a step that has updated the parameters, and may have been the last to do so
 
@@ -64,8 +67,11 @@ class LossScaleWatch:
             return
 
         scale = self._scaler.get_scale()
-        if scale > self._scale:
+        n_steady_steps = self._scaler.state_dict()["_growth_tracker"]  # This count continues after a resume.
+        if scale > self._scale or n_steady_steps >= self._steps_to_settle:
             self._sound_scale = scale
+            self._steps_to_settle = _LOWER_LEVEL_STEPS
+
         is_falling = scale < self._scale
         is_far_below_level = scale <= self._sound_scale / _COLLAPSE_RATIO
         self._log.alarm.scale_is_collapsing = is_falling or is_far_below_level

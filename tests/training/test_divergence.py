@@ -110,6 +110,23 @@ def test_checkpoints_of_a_collapsing_scale_are_not_advised_and_displace_none(lau
     assert f"checkpoint={failed.dir}/checkpoint/step-000000020" in advised_overrides(failed.errors[0])[-1]
 
 
+@pytest.mark.parametrize(
+    ("overflows", "last_sound_step", "is_interrupted"),
+    [(range(1, 7), 60, False), (range(1, 7), 60, True), (range(41, 47), 260, False)],
+    ids=["from the start", "resumed", "after a higher level"],
+)
+def test_run_that_settles_at_a_low_scale_keeps_its_sound_checkpoints(
+    launcher, tmp_path, overflows, last_sound_step, is_interrupted
+):
+    keys = ("train.amp=float16", "train.n_steps=300", "log.eval_interval=300", "log.checkpoint_interval=10")
+    nans = on_ranks([0], spoil_gradients, steps=[*overflows, *range(last_sound_step + 5, 300)])
+    if is_interrupted:
+        run_in(tmp_path, launcher, *keys, "train.n_steps=50", first=nans, code=0)
+
+    failed = run_in(tmp_path, launcher, *keys, first=nans, code=1)
+    assert f"checkpoint={failed.dir}/checkpoint/step-{last_sound_step:09d}" in advised_overrides(failed.errors[0])[-1]
+
+
 def test_float16_run_fails_although_its_gradients_recover_at_a_scale_below_one(launcher):
     keys = ("train.amp=float16", "train.n_steps=60", "log.eval_interval=60")
     failed = launcher.run(*keys, first=on_ranks([0], spoil_gradients, steps=range(11, 29)), code=1)
