@@ -1,6 +1,11 @@
 """Runs of a user's copies of train.py, model.py and config.py."""
 
+import shutil
+
+from tests.support.launcher import ROOT
 from tests.support.samples import FILES
+
+Edit = tuple[str, str, str]  # a file, a piece of its text, and the replacement
 
 
 def importing_from(directory):
@@ -11,6 +16,28 @@ sys.path.insert(0, {str(directory)!r})
 for name in ("config", "model", "train"):
     sys.modules.pop(name, None)
 """
+
+
+def copy_front_files(directory, edits, *, root=ROOT):
+    """Write a checkout's front files with some edits, and return the options of `Launcher.run` that run them."""
+    directory.mkdir()
+    for name in ("train.py", "model.py", "config.py"):
+        shutil.copy(root / name, directory)
+
+    for name, old, new in edits:
+        source = (directory / name).read_text()
+        assert source.count(old) == 1, old
+        (directory / name).write_text(source.replace(old, new))
+    return {"train_py": directory / "train.py", "first": importing_from(directory)}
+
+
+def register(kind):
+    """Return the edits that make an optimizer class available as train.optim.name=mine."""
+    entry = f'"mine": OptimizerFacts("{kind}", (0.9, 0.95), shares_from=math.inf, n_states=(4, 4)),'
+    edits = [("config.py", "OPTIMIZERS = {", "OPTIMIZERS = {" + entry)]
+    if "schedulefree" in kind:
+        edits.append(("train.py", "    model = wrap(", "    optimizer.train()\n    model = wrap("))
+    return edits
 
 
 def run_copies(launcher, directory, *overrides, **options):

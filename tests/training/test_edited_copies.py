@@ -9,8 +9,8 @@ import torch
 from tests.support.checkpoints import SAVING, assert_equal, assert_means, rewind, run_in, saved_states
 from tests.support.faults import CRASH, at_call, is_rank
 from tests.support.friends import KEYS_BY_SCORED_MODEL, Friends
-from tests.support.front_files import importing_from
-from tests.support.launcher import ROOT, STILL, timeless
+from tests.support.front_files import copy_front_files, register
+from tests.support.launcher import STILL, timeless
 from tests.support.samples import FILES, write_corpus
 
 pytestmark = pytest.mark.extended
@@ -24,7 +24,6 @@ METHODS = {
 }
 TWO_BLOCKS = (*SAVING, "model.n_layers=2")
 
-# An edit is a file, a piece of its text, and the replacement.
 FREEZE = ("train.py", "        log = run.open(", "        gpt.h[0].requires_grad_(False)\n        log = run.open(")
 ADD_PARAMETER = (
     ("model.py", "        self.wpe = ", "        self.gain = nn.Parameter(1 + torch.rand(300))\n        self.wpe = "),
@@ -50,30 +49,13 @@ class Copy:
 
     def __init__(self, directory, *edits):
         self.directory = directory
-        self.options = {"train_py": directory / "train.py", "first": importing_from(directory)}
-
-        directory.mkdir()
-        for name in ("train.py", "model.py", "config.py"):
-            shutil.copy(ROOT / name, directory)
-        for name, old, new in (*edits, NOTE_START):
-            source = (directory / name).read_text()
-            assert source.count(old) == 1
-            (directory / name).write_text(source.replace(old, new))
+        self.options = copy_front_files(directory, [*edits, NOTE_START])
 
     def weights_at_start(self, rank=0):
         return torch.load(self.directory / f"train.py.{rank}")[0]
 
     def states_at_start(self, rank=0):
         return torch.load(self.directory / f"train.py.{rank}")[1]
-
-
-def register(kind):
-    """Return the edits that make an optimizer class available as train.optim.name=mine."""
-    entry = f'"mine": OptimizerFacts("{kind}", (0.9, 0.95), shares_from=math.inf, n_states=(4, 4)),'
-    edits = [("config.py", "OPTIMIZERS = {", "OPTIMIZERS = {" + entry)]
-    if "schedulefree" in kind:
-        edits.append(("train.py", "    model = wrap(", "    optimizer.train()\n    model = wrap("))
-    return edits
 
 
 def without_first_block(states):

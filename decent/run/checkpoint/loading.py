@@ -14,10 +14,12 @@ from decent.ranks.world import World
 from decent.replica.rejoining import as_rejoinable
 from decent.run import Config
 from decent.run.checkpoint import handover, legacy, transfer
-from decent.run.checkpoint.optimizer_state import OptimizerState, PositionsDiffer, StateDict
+from decent.run.checkpoint.model_state import load_weights_
+from decent.run.checkpoint.optimizer_state import OptimizerState, StateDict
 from decent.run.checkpoint.resume import continues_steps
 from decent.run.checkpoint.starts import ExactStart, HandoverStart, MeanStart, Start
 from decent.run.checkpoint.storage import map_tensors
+from decent.run.checkpoint.unnamed_state import PositionsDiffer
 from decent.run.hardware.device import set_rng_states
 from decent.run.hardware.load_balance import rescale
 from decent.run.hardware.micro_batch import Measurements
@@ -32,7 +34,7 @@ class _ModelChange(NamedTuple):
     """How a model differs from the saved one. A backend's saved flat buffers fit only if it does not."""
 
     new_names: list[str]  # of parameters and buffers
-    is_reordered: bool
+    ignored_names: list[str]  # If there are neither, only the order has changed.
 
 
 def load_start_(start: Start, model: Backend, parts: Parts, *, world: World, cfg: Config) -> Measurements:
@@ -85,13 +87,13 @@ def _load_model_(start: Start, module: nn.Module) -> _ModelChange | None:
     misfit = f"{start.saved.path} does not fit this model"
     advice = "use the code that saved it, which its train.log names, or start a new run"
     try:
-        missing, unexpected = module.load_state_dict(start.state["model"], strict=False)
+        missing, ignored, refused = load_weights_(module, start.state["model"])
     except RuntimeError as error:
         reason = " ".join(str(error).split())
         raise ValueError(f"{misfit} ({reason}): {advice}") from None
 
-    if unexpected:
-        raise ValueError(f"{misfit}, which has no {_list_some(unexpected)}: {advice}")
+    if refused:
+        raise ValueError(f"{misfit}, which has no {_list_some(refused)}: {advice}")
     if UNUSED_POSITIONS in missing:  # These have no initial values.
         raise ValueError(f"{misfit}, which needs {UNUSED_POSITIONS}: {advice}")
 
@@ -99,7 +101,7 @@ def _load_model_(start: Start, module: nn.Module) -> _ModelChange | None:
     saved_order = [name for name in start.state["model"] if name in shared_names]
     order = [name for name in module.state_dict() if name in shared_names]
     is_reordered = order != saved_order
-    return _ModelChange(missing, is_reordered) if missing or is_reordered else None
+    return _ModelChange(missing, ignored) if missing or ignored or is_reordered else None
 
 
 def _load_parts_(start: Start, parts: Parts, *, optimizer: str) -> None:
@@ -122,6 +124,11 @@ def _load_parts_(start: Start, parts: Parts, *, optimizer: str) -> None:
         else:
             logger.info(f"{saved.path} was saved with {saved_optimizer}, so {optimizer} starts with a fresh state")
 
+    loaded_parts = [part for name, part in parts.items() if start.state["parts"].get(name)]
+    for part in parts.values():
+        if isinstance(part, OptimizerState):
+            part.continue_schedulers_(loaded_parts)
+
 
 def _load_optimizer_(optimizer: OptimizerState, state: StateDict, *, name: str, path: Path) -> None:
     try:
@@ -142,6 +149,11 @@ def _log_change(path: Path, change: _ModelChange) -> None:
             f"{path} was saved without {_list_some(change.new_names)}: "
             "all workers start from the mean of their models, with the initial values for what is new"
         )
+    elif change.ignored_names:
+        logger.warning(
+            f"{path} has {_list_some(change.ignored_names)}, which this model ignores: "
+            "all workers start from the mean of their models"
+        )
     else:
         logger.info(f"{path} has the parameters in another order: all workers start from the mean of their models")
 
@@ -160,7 +172,7 @@ def _restart_from_mean_(model: Backend, new_names: Sequence[str], step: int) -> 
 
     with model.averaged():
         mean = map_tensors(lambda tensor: tensor.to("cpu", copy=True), module.state_dict())
-    module.load_state_dict(mean)
+    load_weights_(module, mean)
     model.resume_exchange(nothing_in_flight(step))
 
 

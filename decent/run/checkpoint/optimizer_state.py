@@ -8,28 +8,29 @@ So each saved group gets the two entries of format.GroupRecord:
 
 The second rule needs no knowledge of the optimizer. A step count begins at 0 in both processes, so it continues. A
 constructor argument that the user has edited begins at another value, so it stays. The keys of the configuration always
-stay, because a loop may derive a schedule from them after the checkpoint has been loaded.
+stay, because a loop may derive a schedule from them after the checkpoint has been loaded. An entry that appears
+only in training is state, unless it is a schedule's note of such a key: see schedules.py.
 """
 
-from collections import Counter
+import inspect
 from collections.abc import Collection, Mapping, Sequence
-from itertools import accumulate, chain, repeat
+from itertools import chain, islice, repeat
 from typing import Any, NamedTuple
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler
 
 from decent.run.checkpoint.format import GroupRecord
-from decent.run.checkpoint.storage import map_tensors
+from decent.run.checkpoint.group_tensors import can_hold, describe_value, loading_in_place, rebuild_views
+from decent.run.checkpoint.schedules import continue_schedulers_, find_factor, update_notes
+from decent.run.checkpoint.storage import list_tensors, map_tensors
+from decent.run.checkpoint.unnamed_state import require_same_positions
 
 StateDict = dict[str, Any]
 Group = dict[str, Any]  # In a state_dict, its "params" are the keys of the parameters' states.
 
 _PARAMETER_LISTS = {"params", "param_names"}  # torch's own
-
-
-class PositionsDiffer(ValueError):
-    """A state has no names, and its positions do not fit the optimizer's groups."""
 
 
 class _SavedParameter(NamedTuple):
@@ -43,13 +44,18 @@ class OptimizerState:
     Args:
         modules: those that may own the optimizer's parameters, by the prefix for their names.
         settings: the entries of a group that always keep their current values.
+        peak_lr: the configured rate. It stands in if a group is built with a rate of 0, as by an older train.py.
     """
 
-    def __init__(self, optimizer: Optimizer, modules: Mapping[str, nn.Module], *, settings: Collection[str]) -> None:
+    def __init__(
+        self, optimizer: Optimizer, modules: Mapping[str, nn.Module], *, settings: Collection[str], peak_lr: float = 0.0
+    ) -> None:
         self._optimizer = optimizer
         self._modules = modules
         self._settings = settings
-        self._initial_values = [_describe_values(group) for group in optimizer.param_groups]
+        self._peak_lr = peak_lr
+        self._initial_values = [_describe_values(self._with_rate(group)) for group in optimizer.param_groups]
+        self._rate_factors: list[float | None] = []  # each group's peak rate over the loaded one
 
     def state_dict(self) -> StateDict:
         state_dict = self._optimizer.state_dict()
@@ -85,6 +91,7 @@ class OptimizerState:
         state |= {key: value for key, value in saved_state.items() if not isinstance(key, int)}
 
         groups = []
+        self._rate_factors = []
         fresh_names = []
         for position, (group, names) in enumerate(zip(current["param_groups"], names_by_group, strict=False)):
             earlier_groups = []
@@ -100,9 +107,23 @@ class OptimizerState:
 
             predecessor = earlier_groups[0] if earlier_groups else _match_empty_group(group, saved_groups, position)
             groups.append(self._continue_group(group, predecessor))
+            self._rate_factors.append(_find_rate_factor(self._with_rate(group), predecessor))
 
-        self._optimizer.load_state_dict({**saved, "state": state, "param_groups": groups})
+        with loading_in_place(self._optimizer):
+            self._optimizer.load_state_dict({**saved, "state": state, "param_groups": groups})
         return fresh_names
+
+    def continue_schedulers_(self, loaded_parts: Collection[object]) -> None:
+        """Take the learning rates from this optimizer's schedulers among the parts. Call it after load_()."""
+        schedulers = [part for part in loaded_parts if isinstance(part, LRScheduler)]
+        own = [scheduler for scheduler in schedulers if getattr(scheduler, "optimizer", None) is self._optimizer]
+        factors = [factor for factor in self._rate_factors if factor is not None]
+        if len(factors) == len(self._optimizer.param_groups):  # Otherwise an old rate might displace a changed one.
+            continue_schedulers_(own, factors)
+
+    def _with_rate(self, group: Group) -> Group:
+        lacks_rate = isinstance(group.get("lr"), int | float) and group["lr"] == 0
+        return {**group, "lr": self._peak_lr * group.get("lr_factor", 1.0)} if lacks_rate else group
 
     def _list_parameters(self) -> list[Tensor]:
         return [p for group in self._optimizer.param_groups for p in group["params"]]
@@ -120,34 +141,42 @@ class OptimizerState:
 
     def _name_by_position(self, saved_groups: list[Group], saved_state: Mapping[int, StateDict]) -> list[Group]:
         """Return groups that version 0.9 or earlier has saved, with the names that are at their positions today."""
-        sizes = [len(group["params"]) for group in self._optimizer.param_groups]
-        saved_sizes = [len(group["params"]) for group in saved_groups]
-        keys = [key for group in saved_groups for key in group["params"]]
-        states = [saved_state.get(key, {}) for key in keys]
-
-        if not any(states):  # No parameter has been updated, so none can get another's state.
+        states = [[saved_state.get(key, {}) for key in group["params"]] for group in saved_groups]
+        if not any(map(any, states)):  # No parameter has been updated, so none can get another's state.
             return [{**group, "params": [], "parameter_names": []} for group in saved_groups]
-        if not _are_pieces(sizes, saved_sizes):
-            raise PositionsDiffer(f"its groups have {saved_sizes} parameters, and this run's have {sizes}")
-        if _are_reordered(self._list_parameters(), states):
-            raise PositionsDiffer("its parameters are in another order than this run's")
+
+        parameters = [group["params"] for group in self._optimizer.param_groups]
+        require_same_positions(parameters, states, model_order=list(_name_parameters(self._modules)))
 
         names = chain.from_iterable(self._list_names())
-        return [{**group, "parameter_names": [next(names) for _ in group["params"]]} for group in saved_groups]
+        return [{**group, "parameter_names": list(islice(names, len(group["params"])))} for group in saved_groups]
 
     def _continue_group(self, group: Group, saved: Group) -> Group:
         """Return a group with the saved values of all entries but the settings, and those that were built otherwise."""
+        settings = {key: value for key, value in self._with_rate(group).items() if key in self._settings}
         values = _describe_values(group)
-        saved_values = saved.get("initial_values", {})
-        keys = saved.keys() - _PARAMETER_LISTS - GroupRecord.__required_keys__
+        saved_values = saved["initial_values"] if "initial_values" in saved else self._guess_initial_values(group)
+        keys = saved.keys() - _PARAMETER_LISTS - GroupRecord.__required_keys__ - settings.keys()
 
-        continued = dict(group)
+        restored = {}
+        gained = {}  # in training
         for key in sorted(keys):
-            is_setting = key in self._settings and key in group
             has_same_start = values.get(key) == saved_values.get(key)  # It may be missing in both.
-            if has_same_start and not is_setting:
-                continued[key] = self._to_device(saved[key], like=group.get(key))
-        return continued
+            is_abbreviated = "..." in values.get(key, "")  # The repr of a large tensor hides its shape.
+            if not has_same_start or (is_abbreviated and not can_hold(group[key], saved[key])):
+                continue
+
+            entries = restored if key in group else gained
+            entries[key] = self._to_device(saved[key], like=group.get(key))
+
+        restored |= update_notes(gained, settings=settings, earlier=saved_values)
+        unallocated = {key: value for key, value in restored.items() if not list_tensors(group.get(key))}
+        return group | restored | rebuild_views(unallocated)
+
+    def _guess_initial_values(self, group: Group) -> dict[str, str]:
+        """Return what version 0.9 would surely have recorded: a None that is no argument is a placeholder for state."""
+        arguments = inspect.signature(type(self._optimizer)).parameters
+        return {key: repr(None) for key, value in group.items() if value is None and key not in arguments}
 
     def _to_device(self, value: object, *, like: object) -> object:
         """Return a saved entry with its tensors on the device of the current one, or else of the parameters."""
@@ -160,7 +189,14 @@ class OptimizerState:
 
 def _describe_values(group: Group) -> dict[str, str]:
     """Return a group's entries as text, which neither an update in place nor a mean of several states can change."""
-    return {key: repr(map_tensors(Tensor.cpu, value)) for key, value in group.items() if key not in _PARAMETER_LISTS}
+    return {key: describe_value(value) for key, value in group.items() if key not in _PARAMETER_LISTS}
+
+
+def _find_rate_factor(group: Group, saved: Group) -> float | None:
+    """Return by what factor the user has changed a group's peak rate, or None if that is unknown."""
+    key = "initial_lr" if "initial_lr" in group else "lr"
+    saved_values = saved.get("initial_values", {"initial_lr": repr(saved.get("initial_lr"))})
+    return find_factor(group.get(key), saved_values.get(key))
 
 
 def _name_parameters(modules: Mapping[str, nn.Module]) -> dict[Tensor, str]:
@@ -195,19 +231,3 @@ def _match_empty_group(group: Group, saved_groups: Sequence[Group], position: in
         return {}
     saved = saved_groups[position]
     return {} if group["params"] and saved["params"] else saved
-
-
-def _are_pieces(sizes: Sequence[int], saved_sizes: Sequence[int]) -> bool:
-    """Return whether groups of these sizes result from splitting the saved ones, or from leaving them as they are."""
-    ends = {0, *accumulate(sizes)}
-    return sum(sizes) == sum(saved_sizes) and ends.issuperset(accumulate(saved_sizes))
-
-
-def _are_reordered(parameters: Sequence[Tensor], states: Sequence[StateDict]) -> bool:
-    """Return whether some moment has the shapes of all parameters, but in another order."""
-    shapes = [p.shape for p in parameters]
-    for key in states[0]:
-        saved_shapes = [getattr(state.get(key), "shape", None) for state in states]
-        if saved_shapes != shapes and Counter(saved_shapes) == Counter(shapes):
-            return True
-    return False

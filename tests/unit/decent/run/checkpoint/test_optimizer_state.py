@@ -6,7 +6,9 @@ import pytest
 import torch
 from torch import nn
 
-from decent.run.checkpoint.optimizer_state import OptimizerState, PositionsDiffer
+from decent.run.checkpoint.optimizer_state import OptimizerState
+from decent.run.checkpoint.storage import map_tensors
+from decent.run.checkpoint.unnamed_state import PositionsDiffer
 from optim.muon import Muon
 from tests.support.checkpoints import assert_equal
 
@@ -146,8 +148,135 @@ def test_state_without_names_loads_into_the_saved_groups_or_pieces_of_them(group
     assert {(group["beta"], group["step"]) for group in optimizer.param_groups} == {(0.9, 3)}
 
 
-@pytest.mark.parametrize("groups", [["b", "c"], ["a", "bc"], ["ab", "c", "d"], ["c", "a", "b"]])
+@pytest.mark.parametrize("groups", [["b", "c"], ["b", "ac"], ["b"], ["abd", "c"], ["d", "ab", "c"], ["c", "a", "b"]])
 def test_state_without_names_is_refused_for_other_groups(groups):
     _, _, state = build(groups)
     with pytest.raises(PositionsDiffer):
         state.load_(save(["ab", "c"], has_names=False)[0])
+
+
+@pytest.mark.parametrize("groups", [["abc"], ["a", "bc"], ["ab"], ["ab", "c", "d"], ["ab", "cd"]], ids=str)
+def test_state_without_names_loads_wherever_no_position_has_changed(groups):
+    saved, by_name = save(["ab", "c"], has_names=False)
+    module, optimizer, state = build(groups)
+
+    names = set("".join(groups))
+    assert set(state.load_(saved)) == names - by_name.keys()
+    for name in names & by_name.keys():
+        assert_equal(optimizer.state[module[name]], by_name[name])
+
+
+@pytest.mark.parametrize("saved_groups", [["ab"], ["a", "b"]])
+def test_of_two_like_parameters_without_names_only_the_last_may_be_frozen(saved_groups):
+    saved, by_name = save(saved_groups, has_names=False)
+    module, optimizer, state = build(["a"])
+    module["b"].requires_grad_(False)
+    state.load_(saved)
+    assert_equal(optimizer.state[module["a"]], by_name["a"])
+
+    module, _, state = build(["b"])
+    module["a"].requires_grad_(False)
+    with pytest.raises(PositionsDiffer):
+        state.load_(saved)
+
+
+def build_with(**entries):
+    """Return an optimizer whose two groups both begin with these entries, and its state."""
+    module, optimizer, _ = build(["a", "b"])
+    for group in optimizer.param_groups:
+        group.update(entries)
+    return optimizer, OptimizerState(optimizer, {"": module}, settings={"lr"})
+
+
+def stored(state):
+    return map_tensors(torch.clone, state.state_dict())
+
+
+def test_placeholder_gets_its_state_without_names_but_an_argument_stays_unset():
+    saved = stored(build_with(gamma=0.3, decay=0.5)[0])
+    optimizer, state = build_with(gamma=None, decay=None)
+    state.load_(saved)
+    assert [(group["gamma"], group["decay"]) for group in optimizer.param_groups] == [(0.3, None)] * 2
+
+
+@pytest.mark.parametrize(
+    ("lr", "has_names", "expected"),
+    [
+        (0.1, True, {"initial_lr": 0.1, "floor_lr": 0.01}),
+        (0.2, True, {"initial_lr": 0.2, "floor_lr": 0.02}),
+        (0.1, False, {"initial_lr": 0.1}),
+        (0.2, False, {}),
+    ],
+)
+def test_notes_follow_the_rate_and_other_entries_do_not(lr, has_names, expected):
+    optimizer, state = build_with(lr=0.1)
+    optimizer.param_groups[0].update(initial_lr=0.1, floor_lr=0.01, lr_scale=0.5, steps_at_lr=3)
+    saved = stored(state if has_names else optimizer)
+
+    optimizer, state = build_with(lr=lr)
+    state.load_(saved)
+    first, second = optimizer.param_groups
+    assert {key: first[key] for key in first.keys() - second.keys()} == expected | {"lr_scale": 0.5, "steps_at_lr": 3}
+
+
+def test_copy_of_a_setting_follows_it_under_any_name():
+    optimizer, saved = build_with(lr=0.1)
+    optimizer.param_groups[0]["peak"] = 0.1
+
+    optimizer, state = build_with(lr=0.03)
+    state.load_(stored(saved))
+    assert optimizer.param_groups[0]["peak"] == 0.03
+
+
+def test_views_outside_the_groups_stay_views():
+    def build_with_view():
+        buffer = torch.zeros(4)
+        optimizer, state = build_with(buffer=buffer)
+        [p] = optimizer.param_groups[0]["params"]
+        optimizer.state[p]["sum"] = buffer.view_as(p)
+        return buffer, p, optimizer, state
+
+    buffer, _, _, saved = build_with_view()
+    buffer.add_(3)
+
+    buffer, p, optimizer, state = build_with_view()
+    state.load_(stored(saved))
+    optimizer.param_groups[1]["buffer"].add_(1)
+    assert buffer.tolist() == optimizer.state[p]["sum"].flatten().tolist() == [4] * 4
+
+
+@pytest.mark.parametrize(
+    ("initial", "values"), [(0, [3, 3]), (0, [0.5, 1.5]), ([0, 0], [[0, 0], [1, 2]]), ([], [[1.0], []])]
+)
+def test_default_that_each_group_has_replaced_stays_separate(initial, values):
+    optimizer, saved = build_with(count=torch.tensor(initial))
+    for group, value in zip(optimizer.param_groups, values, strict=True):
+        group["count"] = torch.tensor(value)
+
+    optimizer, state = build_with(count=torch.tensor(initial))
+    state.load_(stored(saved))
+    first, second = (group["count"] for group in optimizer.param_groups)
+    assert [first.tolist(), second.tolist()] == values
+    assert first is not second
+
+
+def test_large_buffer_for_another_number_of_workers_keeps_its_shape():
+    optimizer, state = build_with(buffer=torch.zeros(16, 1000))
+    state.load_(stored(build_with(buffer=torch.zeros(8, 1000))[1]))
+    assert optimizer.param_groups[0]["buffer"].shape == (16, 1000)
+
+
+@pytest.mark.parametrize(("lr", "has_names", "expected"), [(0.1, True, 0.05), (0.02, True, 0.01), (0.02, False, 0.02)])
+def test_rate_that_a_plateau_has_halved_never_displaces_a_changed_one(lr, has_names, expected):
+    optimizer, state = build_with(lr=0.1)
+    saved_scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer, factor=0.5, patience=0)
+    for loss in (1, 2):
+        saved_scheduler.step(loss)
+    saved = stored(state if has_names else optimizer)
+
+    optimizer, state = build_with(lr=lr)
+    scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+    scheduler.load_state_dict(saved_scheduler.state_dict())
+    state.load_(saved)
+    state.continue_schedulers_([scheduler])
+    assert optimizer.param_groups[0]["lr"] == pytest.approx(expected)

@@ -1,0 +1,231 @@
+"""The table of edited programs. Each stops, resumes, and must end with the weights of its undisturbed run.
+
+With PREVIOUS_RELEASE=<commit>, the programs are copies of that release's files, and it runs their first half.
+"""
+
+import os
+import shutil
+import subprocess
+import tomllib
+from typing import NamedTuple
+
+import pytest
+
+from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
+from tests.support.fork_server import ForkServer
+from tests.support.front_files import Edit, copy_front_files, register
+from tests.support.launcher import ROOT, Launcher
+
+pytestmark = pytest.mark.extended
+
+STOP_STEP = 5
+
+
+class Program(NamedTuple):
+    edits: list[Edit]
+    keys: str = ""
+    n_workers: int = 1
+    later_edits: tuple[Edit, ...] = ()  # The user makes these, and passes the next, before the resume.
+    later_keys: str = ""
+    exception: Edit | None = None  # gives the undisturbed run what the resume is meant to change
+    runs_since: tuple[int, int] = (0, 0)  # the first version that can train it
+    exact_since: tuple[int, int] = (0, 0)  # From an earlier version's checkpoint, it only has to keep learning.
+    refused_before: tuple[int, int] = (0, 0)  # An earlier version's checkpoint would give it the wrong state.
+
+
+def insert_before(line):
+    """Return a function that makes an edit of train.py from a statement. That has support/user_code.py as `mine`."""
+    indentation = line.removesuffix(line.lstrip())
+    return lambda statement: ("train.py", line, f"{indentation}{statement}\n{line}")
+
+
+with_model = insert_before("        log = run.open(")
+with_optimizer = insert_before("    model = wrap(")
+before_loading = insert_before("    with start_loop(")
+after_loading = insert_before("        while True:")
+before_step = insert_before("            lr = lr_at(")
+after_backward = insert_before("            loop.poll_signals()")
+after_update = insert_before("            model.exchange()")
+
+
+def at_stop(statement):
+    return before_step(f"if loop.step == {STOP_STEP}: {statement}")
+
+
+def model_class(name):
+    return ("train.py", "gpt2=GPT", f"gpt2=mine.{name}")
+
+
+def scheduler_after_loading(call):
+    return [*OWN_RATES, after_loading(f"scheduler = torch.optim.lr_scheduler.{call}"), STEP_SCHEDULER]
+
+
+IMPORT = ("train.py", "import argparse\n", "import argparse\nimport mine\n")
+NO_SCHEDULE = ("train.py", 'group["lr"] = lr * group["lr_factor"] * loop.warmup_factor', "pass")
+OWN_RATES = [NO_SCHEDULE, after_loading("mine.set_rates_(optimizer, cfg)")]
+STEP_SCHEDULER = after_update("scheduler.step()")
+SAVED_SCHEDULER = [
+    NO_SCHEDULE,
+    before_loading("mine.set_rates_(optimizer, cfg)"),
+    before_loading('stateful["scheduler"] = scheduler = mine.warm_up_and_decay(optimizer)'),
+    STEP_SCHEDULER,
+]
+FREEZE = "gpt.h[0].requires_grad_(False)"
+MINE = "train.optim.name=mine"
+DDP = "train.backend=pytorchddp"
+HALF_RATE = "train.lr_schedule.lr=5e-3"  # Halving causes no rounding.
+
+PROGRAMS = {
+    # Schedules
+    "scheduler, lower rate": Program(
+        scheduler_after_loading("LambdaLR(optimizer, lambda i, first=loop.step: 1 / (first + i + 1))"),
+        later_keys=HALF_RATE,
+        exception=at_stop('mine.halve_(optimizer, "lr", schedulers=[scheduler])'),
+    ),
+    "scheduler with last_epoch": Program(
+        scheduler_after_loading("LambdaLR(optimizer, lambda i: 1 / (i + 1), last_epoch=loop.step - 1)")
+    ),
+    "one cycle": Program(
+        scheduler_after_loading("OneCycleLR(optimizer, cfg.train.lr_schedule.lr, 20, last_epoch=loop.step - 1)")
+    ),
+    "own notes, lower rate and decay": Program(
+        [*OWN_RATES, after_backward("mine.decay_(optimizer, loop.step)")],
+        later_keys=f"{HALF_RATE} train.optim.weight_decay=0.05",
+        exception=at_stop('mine.halve_(optimizer, "base_lr", "initial_wd")'),
+    ),
+    "saved scheduler": Program(SAVED_SCHEDULER),
+    "saved scheduler, lower rate": Program(
+        SAVED_SCHEDULER,
+        later_keys=HALF_RATE,
+        exception=at_stop('mine.halve_(optimizer, "lr", schedulers=scheduler._schedulers)'),
+    ),
+    # Optimizers
+    "views in the groups": Program(register("mine.Signs"), MINE, n_workers=2),
+    "views from the first step": Program(register("mine.LazySigns"), MINE),
+    "AvaGrad": Program(register("pytorch_optimizer.AvaGrad"), MINE),
+    "SOAP": Program(register("pytorch_optimizer.SOAP"), f"{MINE} train.step_scale=2"),
+    "schedule-free": Program(register("schedulefree.AdamWScheduleFree"), MINE, exact_since=(0, 10)),
+    "Prodigy": Program(
+        [
+            *register("prodigyopt.Prodigy"),
+            ("train.py", "= build_optimizer(", "= (lambda *args, lr, **kw: build_optimizer(*args, lr=1, **kw))("),
+        ],
+        f"{MINE} {DDP} train.lr_schedule.lr=1",
+        exact_since=(0, 10),
+    ),
+    "two optimizers, momentum warmup": Program(
+        [
+            before_loading('stateful["muon"] = muon = mine.split_off_muon_(gpt, optimizer)'),
+            after_update("mine.step_muon_(muon, loop.step)"),
+        ]
+    ),
+    "loop adds a group": Program(
+        [with_model(FREEZE), before_step("if loop.step >= 2: mine.unfreeze_(gpt.h[0], optimizer)")],
+        exception=at_stop("[optimizer.state.pop(p) for p in gpt.h[0].parameters()]"),  # Its moments restart.
+    ),
+    "low loss scale": Program([("train.py", "scale(micro_loss", "scale(16 * micro_loss")], "train.amp=float16"),
+    # Models
+    "load_state_dict without a result": Program([model_class("LoadsWithoutResult")]),
+    "load_state_dict without strict": Program([model_class("LoadsWithoutStrict")]),
+    "only trainable weights saved": Program([model_class("SavesOnlyTrainable")], n_workers=2),
+    "tied head, own groups": Program(
+        [model_class("WithTiedHead"), with_optimizer("optimizer = gpt.configure_optimizer()")], n_workers=2
+    ),
+    "average of the weights": Program(
+        [
+            with_optimizer("average = torch.optim.swa_utils.AveragedModel(gpt)"),
+            before_loading('stateful["average"] = average'),
+            after_update("average.update_parameters(gpt)"),
+            after_update("if loop.step == 10: gpt.load_state_dict(average.module.state_dict())"),
+        ]
+    ),
+    "unused parameter": Program(
+        [
+            with_model("gpt.idle = nn.Linear(2, 2)"),
+            ("train.py", "(gpt, world.device,", "(gpt, world.device, find_unused_parameters=True,"),
+        ],
+        DDP,
+        n_workers=2,
+        runs_since=(0, 10),
+    ),
+    # Edits at the resume
+    "block frozen later": Program(
+        [],
+        later_edits=(with_model(f"if run.origin: {FREEZE}"),),
+        exception=at_stop(FREEZE),
+        refused_before=(0, 10),
+    ),
+    "parameter added later": Program(
+        [model_class("LoadsWithoutStrict")],
+        later_edits=(with_model("mine.add_shift_(gpt)"),),
+        exception=after_backward(f"if loop.step < {STOP_STEP}: gpt.ln_f.shift.grad = None"),
+    ),
+    "stateful entry added later": Program([], later_edits=(before_loading('stateful["probe"] = nn.LayerNorm(1)'),)),
+}
+
+
+class Release:
+    """The checkout that runs the first halves."""
+
+    def __init__(self, root, launcher):
+        self.root = root
+        self.launcher = launcher
+
+        project = tomllib.loads((root / "pyproject.toml").read_text())["project"]
+        self.version = tuple(map(int, project["version"].split(".")[:2]))
+
+    def edit(self, directory, *edits):
+        """Write an edited copy, and return the options of `Launcher.run` that run it."""
+        options = copy_front_files(directory, [IMPORT, *filter(None, edits)], root=self.root)
+        shutil.copy(ROOT / "tests/support/user_code.py", directory / "mine.py")
+        return options
+
+
+@pytest.fixture(scope="module")
+def release(launcher, tmp_path_factory):
+    commit = os.environ.get("PREVIOUS_RELEASE")
+    if not commit:
+        yield Release(ROOT, launcher)
+        return
+
+    root = tmp_path_factory.mktemp("release")
+    archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
+    subprocess.run(["tar", "-x"], input=archive, cwd=root, check=True)
+
+    server = ForkServer(root)
+    yield Release(root, Launcher(tmp_path_factory.mktemp("first-halves"), server))
+    server.stop()
+
+
+def final_weights(run):
+    return [state["model"] for state in saved_states(run, 12) if "model" in state]
+
+
+@pytest.mark.parametrize("program", PROGRAMS.values(), ids=PROGRAMS)
+def test_edited_program_resumes_to_the_end_of_its_undisturbed_run(launcher, release, tmp_path, program):
+    if release.version < program.runs_since:
+        pytest.skip("the previous release cannot train this program")
+    keys = (*SAVING, "model.n_layers=2", *program.keys.split())
+    n = program.n_workers
+
+    first = release.launcher.run(*keys, n=n, code=0, **release.edit(tmp_path / "first", *program.edits))
+    place = rewind(first, tmp_path / "log", to_step=STOP_STEP)
+
+    edits = (*program.edits, *program.later_edits)
+    options = release.edit(tmp_path / "second", *edits)
+    is_refused = release.version < program.refused_before
+    resumed = run_in(place, launcher, *keys, *program.later_keys.split(), n=n, code=2 if is_refused else 0, **options)
+    if is_refused:
+        assert "init_from" in resumed.errors[0].splitlines()[-1]
+        return
+
+    assert f"step-{STOP_STEP:09d}: step {STOP_STEP}" in resumed.errors[0]
+    if release.version < program.exact_since:
+        assert resumed.metrics[-1]["val_loss"] < first.metrics[0]["val_loss"]
+        return
+
+    undisturbed = first
+    if program.exception:
+        undisturbed = launcher.run(*keys, n=n, code=0, **release.edit(tmp_path / "whole", *edits, program.exception))
+    assert_equal(final_weights(resumed), final_weights(undisturbed))
+    assert resumed.losses[-1] == undisturbed.losses[-1]
