@@ -15,6 +15,7 @@ from decent.run.checkpoint import handover as handovers
 from decent.run.checkpoint import transfer
 from decent.run.checkpoint.descent import MAX_MISSED_STEPS, Descent
 from decent.run.checkpoint.format import CheckpointIndex, Handover, WorkerState
+from decent.run.checkpoint.resume import find_candidates
 from decent.run.checkpoint.starts import ExactStart, HandoverStart, MeanStart
 from decent.run.directory import require_same_run
 from decent.run.membership import find_membership
@@ -49,6 +50,10 @@ class Start(_Fields):
 
 none = property(lambda start: None)
 empty = property(lambda start: [])
+
+
+def find_start(world: World, folder: Path, cfg: Config, *, hands_over: bool = False) -> list[Path]:
+    return find_candidates(world, folder, cfg, hands_over=hands_over).paths
 
 
 def send_model_(world: World, module: nn.Module, handover: Handover, in_flight: InFlight | None = None) -> None:
