@@ -9,6 +9,7 @@ from typing import Literal
 from data.corpus import doubt_assumed_tokenizer, doubt_tokenizer
 from data.meta import END_OF_TEXT, META, SMALL_VOCAB, Meta
 from data.shards import TokenReader, describe_missing, list_shards, pattern_of
+from data.token_width import doubt_width
 from data.vocabulary import OwnEncoding
 
 _Readers = dict[Literal["train", "val"], TokenReader]
@@ -28,7 +29,7 @@ def list_warnings(readers: _Readers, *, meta: Meta | None, encoding: OwnEncoding
     """Return lines for the log about what may be wrong with the data. vocab_size is the model's."""
     warnings: list[str | None] = []
     if not meta:  # Otherwise we have written these ids ourselves.
-        warnings.append(_doubt_tokenizer(readers, encoding, vocab_size))
+        warnings.append(_doubt_width(readers, encoding) or _doubt_tokenizer(readers, encoding, vocab_size))
     for reader in readers.values():
         warnings += [describe_missing(reader.paths), reader.describe_unwritten()]
     return [warning for warning in warnings if warning]
@@ -64,7 +65,9 @@ def identify(readers: _Readers, meta: Meta | None) -> dict[str, str]:
 def _describe_without_meta(data_dir: str | Path, encoding: OwnEncoding | None, vocab_size: int) -> str:
     if encoding:
         n_vocab = encoding.n_vocab
-        return f"Dataset: {data_dir} (custom tokenizer with {n_vocab} tokens; model.vocab_size = {n_vocab} is enough)"
+        is_too_small = vocab_size < n_vocab
+        remark = f"the model has only {vocab_size}" if is_too_small else f"model.vocab_size = {n_vocab} is enough"
+        return f"Dataset: {data_dir} (custom tokenizer with {n_vocab} tokens; {remark})"
 
     meta_json = "its meta.json is another program's" if Path(data_dir, META).exists() else "no meta.json"
     fits_gpt2 = vocab_size > END_OF_TEXT or vocab_size == SMALL_VOCAB
@@ -81,6 +84,11 @@ def _describe_shards(data_dir: Path, readers: _Readers) -> Iterator[str]:
             yield f"{split}: {pattern_of(paths).name}, {len(paths):,} {unit}, {len(reader):,} tokens"
         elif len(list_shards(data_dir, split)) > 1:
             yield f"only {split}.bin is read, not the shards beside it"
+
+
+def _doubt_width(readers: _Readers, encoding: OwnEncoding | None) -> str | None:
+    tokenizer_size = encoding.n_vocab if encoding else None
+    return doubt_width(readers["train"], tokenizer_size) or doubt_width(readers["val"], tokenizer_size)
 
 
 def _doubt_tokenizer(readers: _Readers, encoding: OwnEncoding | None, vocab_size: int) -> str | None:

@@ -25,7 +25,7 @@ from scripts import evaluate, export_hf, sample
 from scripts.load_model import load_gpt
 from tests.support.checkpoints import run_in
 from tests.support.launcher import ROOT
-from tests.support.models import CONTEXT, save_model
+from tests.support.models import CONTEXT, save_llama, save_model
 from tests.support.vocabularies import (
     IDS,
     KINDS,
@@ -92,7 +92,6 @@ def test_text_round_trips_with_every_tokenizer(kind, tmp_path, capsys, monkeypat
     [
         ("version https://git-lfs.github.com/spec/v1", 300, "git lfs pull"),
         ("{", 300, "cannot load the tokenizer"),
-        (byte_pairs().to_str(), 299, "299 embeddings"),
         ("", 300, "300 tokens"),
         ("", 52000, "52000 tokens"),
     ],
@@ -103,6 +102,13 @@ def test_tokens_that_do_not_fit_are_named(tmp_path, refusal, content, vocab_size
     if content:
         (tmp_path / "tokenizer.json").write_text(content)
     assert message in refusal(sample.main, tmp_path)
+
+
+def test_foreign_model_with_fewer_embeddings_than_tokens_is_refused(tmp_path):
+    save_llama(tmp_path, vocab_size=299)
+    byte_pairs().save(str(tmp_path / "tokenizer.json"))
+    with pytest.raises(ValueError, match="299 embeddings"):
+        load_gpt(str(tmp_path), "cpu")
 
 
 @pytest.fixture(params=["run", "nanogpt"])
