@@ -21,7 +21,8 @@ def loading_in_place(optimizer: Optimizer) -> Generator[None]:
     """Give the groups their present tensors back after the block, with the values that it has loaded."""
     original_groups = [{**group, "params": None} for group in optimizer.param_groups]
     buffers = set(list_tensors(original_groups))
-    original_states = {p: _select_views(state, buffers) for p, state in optimizer.state.items()}
+    states = getattr(optimizer, "state", {})  # A wrapper around another optimizer may have only its groups.
+    original_states = {p: _select_views(state, buffers) for p, state in states.items()}
     yield
 
     owners = list(zip(original_groups, optimizer.param_groups, strict=False))

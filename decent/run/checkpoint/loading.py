@@ -14,7 +14,7 @@ from decent.ranks.world import World
 from decent.replica.rejoining import as_rejoinable
 from decent.run import Config
 from decent.run.checkpoint import handover, legacy, transfer
-from decent.run.checkpoint.model_state import load_weights_
+from decent.run.checkpoint.model_state import load_model_state_
 from decent.run.checkpoint.optimizer_state import OptimizerState, StateDict
 from decent.run.checkpoint.resume import continues_steps
 from decent.run.checkpoint.starts import ExactStart, HandoverStart, MeanStart, Start
@@ -87,7 +87,7 @@ def _load_model_(start: Start, module: nn.Module) -> _ModelChange | None:
     misfit = f"{start.saved.path} does not fit this model"
     advice = "use the code that saved it, which its train.log names, or start a new run"
     try:
-        missing, ignored, refused = load_weights_(module, start.state["model"])
+        missing, ignored, refused = load_model_state_(module, start.state["model"])
     except RuntimeError as error:
         reason = " ".join(str(error).split())
         raise ValueError(f"{misfit} ({reason}): {advice}") from None
@@ -172,7 +172,7 @@ def _restart_from_mean_(model: Backend, new_names: Sequence[str], step: int) -> 
 
     with model.averaged():
         mean = map_tensors(lambda tensor: tensor.to("cpu", copy=True), module.state_dict())
-    load_weights_(module, mean)
+    load_model_state_(module, mean)
     model.resume_exchange(nothing_in_flight(step))
 
 

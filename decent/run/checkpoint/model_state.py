@@ -16,7 +16,7 @@ class Differences(NamedTuple):
     refused: list[str]  # The model lacks these, so it has not been loaded.
 
 
-def load_weights_(module: nn.Module, weights: Mapping[str, Any]) -> Differences:
+def load_model_state_(module: nn.Module, weights: Mapping[str, Any]) -> Differences:
     """Load weights, and return how their names differ from the model's. Raise a RuntimeError for other misfits."""
     current = module.state_dict()
     missing = [name for name in current if name not in weights]

@@ -5,13 +5,13 @@ way, or if parameters were added or removed at the end. Anywhere else, it would 
 """
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from itertools import accumulate, chain, pairwise
 from typing import Any
 
 from torch import Tensor
 
-State = Mapping[str, Any]  # of one parameter
+State = dict[str, Any]  # of one parameter
 
 
 class PositionsDiffer(ValueError):

@@ -280,3 +280,16 @@ def test_rate_that_a_plateau_has_halved_never_displaces_a_changed_one(lr, has_na
     state.load_(saved)
     state.continue_schedulers_([scheduler])
     assert optimizer.param_groups[0]["lr"] == pytest.approx(expected)
+
+
+def test_wrapper_that_has_only_the_groups_passes_the_state_on():
+    class Wrapper(torch.optim.Optimizer):
+        def __init__(self, inner):
+            self.param_groups = inner.param_groups
+            self.state_dict = inner.state_dict
+            self.load_state_dict = inner.load_state_dict
+
+    saved, by_name = save(["a"])
+    module, inner, _ = build(["a"])
+    OptimizerState(Wrapper(inner), {"": module}, settings=()).load_(saved)
+    assert_equal(inner.state[module["a"]], by_name["a"])
