@@ -89,3 +89,7 @@ def test_own_dataset_keeps_its_large_ids_and_its_recorded_identity():
     x, y = dataset.batch("train", 0, slice(1), 1)
     assert x.tolist() == y.tolist() == [[100_257] * 2]
     assert dataset.identity == Constant(2, 0, vocab_size=2**16).identity
+
+    [(x, y)] = dataset.evaluation("val", 1, rows=2)
+    assert x.tolist() == [[100_257] * 2] * 2
+    assert y.tolist() == [[100_257] * 2, [-100] * 2]
