@@ -5,7 +5,7 @@ import shutil
 import subprocess
 import sys
 import sysconfig
-from importlib.util import find_spec
+from importlib.metadata import distribution
 from pathlib import Path
 from zipfile import ZipFile
 
@@ -15,7 +15,7 @@ from tests.support.launcher import ROOT
 
 pytestmark = pytest.mark.timeout(300)
 
-PIP = Path(find_spec("pip").origin).parent
+PIP = distribution("pip").locate_file("pip")  # Importing it would turn off setuptools' distutils for all tests.
 PYTHON = f"python{sysconfig.get_python_version()}"
 ROCM_BUILD = "2.12.1+rocm7.2"
 PYPIS_GPU_BUILD = "2.11.0"
