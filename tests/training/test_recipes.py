@@ -81,7 +81,7 @@ def add_backends(root):
     for name in ("local_sgd", "uncounted"):
         insert(root / "config.py", f'    "{name}": BackendFacts(("float32",)),\n', before='    "diloco": BackendFacts(')
         case = f'    if cfg.train.backend == "{name}":\n        return {name}.LocalSGD(gpt)\n'
-        insert(root / "train.py", case, before='    if cfg.train.backend == "diloco"')
+        insert(root / "train.py", case, before="    if cfg.train.backend_facts.gossips")
         insert(root / "train.py", f"import {name}\n", before="from config import")
 
 
