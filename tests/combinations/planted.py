@@ -1,45 +1,43 @@
-"""Faults that show only in a combination of keys, with which the search proves that it can fail.
-
-Each function runs in a worker before train.py, so it does its own imports.
-"""
+"""Faults that show only in a combination of keys, with which the search proves that it can fail."""
 
 import functools
 from collections.abc import Callable
 from typing import NamedTuple
 
+import torch
+
+from decent.run.checkpoint.optimizer_state import OptimizerState
+from decent.run.evaluator import Evaluator
+from decent.streaming.stream import StreamingMean
 from tests.combinations import promises
 from tests.combinations.space import Case, n_replicas
 from tests.combinations.trial import Trial
+from tests.support.injection import replacing
 
 
 def forget_streaming_errors() -> None:
     """Leave the error feedback out of checkpoints."""
-    from decent.streaming.stream import StreamingMean
 
-    def state(self, step, original=StreamingMean.state):
-        return {name: value for name, value in original(self, step).items() if name != "errors"}
-
-    StreamingMean.state = state
+    @replacing(StreamingMean, "state")
+    def state(original, mean, step):
+        return {name: value for name, value in original(mean, step).items() if name != "errors"}
 
 
 def keep_saved_hyperparameters() -> None:
     """Load the optimizer's settings from the checkpoint, instead of taking them from the configuration."""
-    from decent.run.checkpoint.optimizer_state import OptimizerState
 
-    OptimizerState._continue_group = lambda self, group, saved: saved
+    @replacing(OptimizerState, "_continue_group")
+    def continue_group(_original, _state, _group, saved):
+        return saved
 
 
 def draw_in_evaluations() -> None:
     """Advance the random generator in every evaluation, which changes the later dropout masks."""
-    import torch
 
-    from decent.run.evaluator import Evaluator
-
-    def record(*args, original=Evaluator.record):
+    @replacing(Evaluator, "record")
+    def record(original, *args):
         torch.rand(1)
         original(*args)
-
-    Evaluator.record = record
 
 
 class Planted(NamedTuple):

@@ -19,6 +19,7 @@ from pathlib import Path
 from tests.combinations import pairs, promises
 from tests.combinations.space import KEYS, Case, complete, essentials, find_conflict, with_change
 from tests.combinations.trial import Trial
+from tests.support.injection import NOTHING, Injection
 from tests.support.launcher import Launcher, open_launcher
 
 Promise = Callable[[Trial], None]
@@ -104,7 +105,7 @@ def shrink(case: Case, still_fails: Callable[[Case], bool]) -> Case:
     return case
 
 
-def breaks(launcher: Launcher, promise: Promise, case: Case, *, first: str = "") -> bool:
+def breaks(launcher: Launcher, promise: Promise, case: Case, *, first: Injection = NOTHING) -> bool:
     if isinstance(promise, functools.partial) and tuple(promise.keywords.values()) not in list_changes(case):
         return False
     with closing(Trial(launcher, case, first)) as trial:

@@ -11,7 +11,7 @@ from tests.combinations import pairs, promises, search
 from tests.combinations.planted import PLANTED
 from tests.combinations.space import KEYS, essentials
 from tests.combinations.trial import Trial
-from tests.support.faults import as_source
+from tests.support.injection import inject
 
 pytestmark = pytest.mark.extended
 
@@ -80,4 +80,5 @@ def test_forbidden_cases_are_refused(launcher):
 @pytest.mark.parametrize("planted", PLANTED, ids=lambda planted: planted.fault.__name__)
 def test_planted_fault_is_found(launcher, planted):
     case = next(case for case in drawn_cases() if planted.shows_in(case) and not case["train.patience"])
-    assert search.breaks(launcher, planted.promise, case, first=as_source(planted.fault))
+    fault = inject(planted.fault).may_not_strike()  # It need not strike in every run of the trial.
+    assert search.breaks(launcher, planted.promise, case, first=fault)

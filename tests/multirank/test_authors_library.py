@@ -9,7 +9,7 @@ from decent import DecentDP
 from optim import AccumAdamW
 from tests.multirank.workers import run_workers
 from tests.support.dense import CLIP, Net, backward
-from tests.support.machine import SUPPORTS_DECENT_DP
+from tests.support.skips import SUPPORTS_DECENT_DP
 
 pytestmark = pytest.mark.skipif(not SUPPORTS_DECENT_DP, reason="tests/requirements.txt omits decent-dp on this Python")
 

@@ -47,6 +47,6 @@ def test_example_reaches_the_parameters_of_the_library(launcher, n_workers, name
 
 
 def test_example_learns(launcher):
-    run = launcher.run(n=2, train_py=plain_gossip.__file__, first="import sys; sys.stdout = sys.stderr", code=0)
-    [prediction] = re.findall(r"predicts (\S+)", run.errors[0])
+    run = launcher.run(n=2, train_py=plain_gossip.__file__, code=0)
+    [prediction] = re.findall(r"predicts (\S+)", run.stdout[0])
     assert float(prediction) == pytest.approx(8, abs=0.5)  # An untrained model predicts about 0.

@@ -10,7 +10,8 @@ from config import load_config
 from decent.run.hardware.memory import logit_bytes
 from scripts.common import hardware
 from tests.null_gpu.driver import A100, CONTEXT_GIB, RTX_4060, RTX_4090, T4, Card
-from tests.null_gpu.watch import TIMEOUT_S, train, write_long_corpus
+from tests.null_gpu.watch import TIMEOUT_S, compile_in_turns, train, write_long_corpus
+from tests.support.injection import inject
 from tests.support.launcher import ROOT
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.starts_first, pytest.mark.timeout(2 * TIMEOUT_S)]
@@ -19,7 +20,7 @@ FLASH_ATTENTION = ("flash_fwd", "flash_bwd")
 EFFICIENT_ATTENTION = ("fmha_cutlassF", "fmha_cutlassB")
 MATH_ATTENTION = "safe_softmax"  # A generated kernel is named after its operations.
 
-COMPILE_IN_TURNS = "from tests.null_gpu.watch import compile_in_turns; compile_in_turns()"
+
 SHORT_RUN = "log.eval_interval=2 log.eval_steps=1 train.lr_schedule.name=constant train.lr_schedule.warmup_steps=1"
 
 
@@ -69,7 +70,7 @@ def test_configuration_trains_evaluates_saves_and_resumes(launcher, directory, r
             *f"{SHORT_RUN} {setup.keys} train.transport=host train.n_steps={step}".split(),
             config=ROOT / f"config/{setup.config}.toml",
             joins=setup.joins,
-            first=COMPILE_IN_TURNS,
+            first=inject(compile_in_turns),
             env={"HF_HOME": HF_HOME},  # finetune.toml downloads GPT-2.
         )
 
@@ -105,7 +106,7 @@ def test_two_workers_of_the_gossip_arm_fit_into_one_a100(launcher, directory, re
         *f"{SHORT_RUN} {keys}".split(),
         config=ROOT / "config/decent-gpt2-small.toml",
         workers_per_card=2,
-        first=COMPILE_IN_TURNS,
+        first=inject(compile_in_turns),
     )
 
     # The null GPU counts each process's memory alone. The start counts too, since the workers search at the same time.

@@ -3,7 +3,7 @@
 import pytest
 
 from tests.null_gpu.driver import RTX_4090, T4
-from tests.support.machines import Commands, Machine, stopping
+from tests.support.join_commands import Commands, Machine, stopping
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(1800)]
 

@@ -21,6 +21,7 @@ from optim import build_optimizer
 from tests.multirank.workers import run_workers
 from tests.null_gpu.driver import CONTEXT_GIB, RTX_4090
 from tests.null_gpu.watch import TIMEOUT_S, train, write_long_corpus
+from tests.support.injection import inject
 from tests.support.launcher import ROOT, assert_refused
 from train import data_parallel, forward_and_backward
 
@@ -151,7 +152,7 @@ def test_fixed_run_gets_half_of_what_fits_and_resumes_with_the_size_that_fits_th
     assert resumed.micro_batch_size == begun.micro_batch_size
 
     # As under WSL, the driver reports memory that the allocator cannot get.
-    take_half = "torch.cuda.set_per_process_memory_fraction(0.5)"
+    take_half = inject(torch.cuda.set_per_process_memory_fraction, 0.5)
     [limited] = train(launcher, tmp_path, [RTX_4090], *keys, "train.n_steps=5", first=take_half)
     [new] = train(launcher, tmp_path / "new", [RTX_4090], *keys, "train.n_steps=3", first=take_half)
     assert 1 < limited.micro_batch_size < begun.micro_batch_size

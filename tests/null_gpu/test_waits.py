@@ -1,9 +1,11 @@
 """Where a step waits for the GPU, and what it copies to the host. torch itself refuses tensors on mixed devices."""
 
 import pytest
+import torch
 
 from tests.null_gpu.driver import A100, T4
 from tests.null_gpu.watch import train
+from tests.support.injection import inject, replacing
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(600)]
 
@@ -47,19 +49,35 @@ def test_step_waits_for_the_gpu_only_to_log(launcher, tmp_path, card, keys):
             assert set().union(*(step.waits for step in steps)) == EXPECTED_WAITS
 
 
+def read_value_in_step():
+    @replacing(torch.nn.utils, "clip_grad_norm_")
+    def clip(_original, parameters, _max_norm):
+        return next(parameters).sum().item()
+
+
+def mix_devices_in_step():
+    @replacing(torch.nn.utils, "clip_grad_norm_")
+    def clip(_original, parameters, _max_norm):
+        return next(parameters) + torch.ones(1)
+
+
 def test_another_wait_is_noticed_and_so_are_mixed_devices(launcher, tmp_path):
-    in_step = "torch.nn.utils.clip_grad_norm_ = lambda parameters, _: next(parameters)"
-    [record] = train(launcher, tmp_path / "wait", [A100], first=f"{in_step}.sum().item()")
+    [record] = train(launcher, tmp_path / "wait", [A100], first=inject(read_value_in_step))
     assert "train.py: train" in record.of("step")[-1].waits
 
     with pytest.raises(AssertionError, match="same device"):
-        train(launcher, tmp_path / "mixed", [A100], first=f"{in_step} + torch.ones(1)")
+        train(launcher, tmp_path / "mixed", [A100], first=inject(mix_devices_in_step))
+
+
+def use_cumprod_as_activation():
+    @replacing(torch.nn.functional, "gelu")
+    def activation(_original, x, **_options):
+        return x.cumprod(0)
 
 
 def test_wait_in_a_backward_operator_is_noticed(launcher, tmp_path):
     """The derivative of cumprod asks the GPU whether any factor is zero."""
-    as_activation = "torch.nn.functional.gelu = lambda x, **_: x.cumprod(0)"
-    [record] = train(launcher, tmp_path, [A100], first=as_activation)
+    [record] = train(launcher, tmp_path, [A100], first=inject(use_cumprod_as_activation))
     assert "backward" in record.of("step")[-1].waits
 
 

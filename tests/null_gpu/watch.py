@@ -21,6 +21,7 @@ from decent import AllReduceDP, allreduce_dp
 from decent.replica import averager, guards
 from decent.run.loop import Loop
 from tests.null_gpu import driver
+from tests.support.injection import NOTHING, inject
 from tests.support.launcher import ROOT, free_port
 
 TIMEOUT_S = 3000  # A worker may have to compile a model of 124M parameters.
@@ -67,7 +68,7 @@ def write_long_corpus(directory):
         np.random.default_rng(0).integers(50257, size=2**22, dtype="<u2").tofile(directory / f"{split}.bin")
 
 
-def train(launcher, directory, cards, *overrides, workers_per_card=1, joins=False, first="", **options):
+def train(launcher, directory, cards, *overrides, workers_per_card=1, joins=False, first=NOTHING, **options):
     """Train or resume on one node per card, and return each worker's Record. The disks are in `directory`.
 
     Args:
@@ -91,14 +92,14 @@ def train(launcher, directory, cards, *overrides, workers_per_card=1, joins=Fals
         n=len(cards) * workers_per_card,
         nodes=len(cards),
         log_dirs=disks,
-        first=f"from {__name__} import watch; watch({environments!r})\n{first}",
+        first=inject(watch, environments) + first,
         timeout_s=TIMEOUT_S,
         **options,
     )
-    assert not any(run.codes), "\n".join(run.errors)
+    assert not any(run.codes), "\n".join(run.stderr)
 
-    records = [pickle.loads(path.read_bytes()) for path in sorted(run.log_dir.parent.glob("record*"))]
-    for record, log in zip(records, run.errors, strict=True):
+    records = [pickle.loads(path.read_bytes()) for path in sorted(run.cwd.glob("record*"))]
+    for record, log in zip(records, run.stderr, strict=True):
         record.log = log
     return records
 

@@ -12,16 +12,8 @@ from typing import Any
 import pytest
 
 from tests.pretended_gpu import values
+from tests.support.injection import NOTHING, Injection, inject
 
-# Each worker that should see a GPU runs this first.
-PLUG_IN = """
-from tests.pretended_gpu import values
-values.plug_in("cuda")
-
-import functools, torch
-torch.cuda._sleep = lambda cycles: None
-torch.compile = functools.wraps(torch.compile)(functools.partial(torch.compile, backend="eager"))
-"""
 SMALL_GPT2 = ("model.n_layers=1", "model.n_heads=2", "model.n_embd=8", "train.context_length=2")
 
 # Patterns for the tests that the mock cannot run, and the reasons.
@@ -56,11 +48,13 @@ def main(arguments: list[str]) -> int:
     open_launcher = launcher.open_launcher
     run = launcher.Launcher.run
 
-    def run_on_mock(self: launcher.Launcher, *keys: str, first: str = "", **options: Any) -> launcher.Run:
+    def run_on_mock(self: launcher.Launcher, *keys: str, first: Injection = NOTHING, **options: Any) -> launcher.Run:
         sees_gpu = bool(options.get("env"))
-        return run(self, *keys, first=PLUG_IN + first if sees_gpu else first, **options)
+        if sees_gpu:
+            first = inject(values.plug_in_without_kernels) + first
+        return run(self, *keys, first=first, **options)
 
-    load = f"from tests.pretended_gpu import values; values.load({library!r})"
+    load = inject(values.load, library)
     launcher.open_launcher = lambda folder: open_launcher(folder, first=load)
     launcher.Launcher.run = run_on_mock
     return pytest.main(["-m", "gpu", "--tb=short", "tests/gpu", *arguments], plugins=[sys.modules[__name__]])

@@ -9,6 +9,8 @@ import torch
 
 from tests.null_gpu import driver
 from tests.slurm.cluster import TORCHRUN, build_cluster
+from tests.slurm.null_gpu_worker import set_up_worker
+from tests.support.injection import inject, inject_at_startup
 from tests.support.launcher import ROOT
 
 pytestmark = [pytest.mark.rehearsal, pytest.mark.timeout(3000)]
@@ -46,18 +48,6 @@ export TORCHINDUCTOR_CACHE_DIR="$cache" TRITON_HOME="$cache" TORCHINDUCTOR_COMPI
 exec env {gpu_variables} "{torchrun}" "$@"
 """
 
-# The null GPU computes no values, and takes no time. Steps of a second make the first attempt outlast its time limit.
-SITECUSTOMIZE = """
-import os, sys, time
-
-if sys.orig_argv[1:3] == ["-u", "train.py"]:
-    from torch.optim.optimizer import register_optimizer_step_post_hook
-    from tests.null_gpu.watch import supply_values
-
-    supply_values()
-    if "SLURM_RESTART_COUNT" not in os.environ:
-        register_optimizer_step_post_hook(lambda *_: time.sleep(1))
-"""
 
 # --- The rehearsal ---
 
@@ -70,7 +60,7 @@ def torchrun(request, tmp_path):
 
     site = tmp_path / "site"
     site.mkdir()
-    (site / "sitecustomize.py").write_text(SITECUSTOMIZE)
+    inject_at_startup(site, inject(set_up_worker))
     variables = driver.build(tmp_path) | driver.A100.variables | {"PYTHONPATH": f"{site}:{ROOT}"}
     assignments = " ".join(f'{name}="{value}"' for name, value in variables.items())
 

@@ -1,4 +1,4 @@
-"""Mounted buckets: real ones through rclone, and faults that imitate them in a worker."""
+"""Buckets that rclone serves and mounts. faults/disks.py has imitations of them."""
 
 import os
 import socket
@@ -8,69 +8,7 @@ from contextlib import contextmanager, suppress
 import pytest
 
 from tests.support.launcher import free_port, wait_until
-from tests.support.machine import skip_without
-
-# --- Imitations, for `as_source` ---
-
-
-def mount_without_cache(append_errno):
-    """Make files neither appendable, nor readable while they are being written."""
-    import builtins
-    import io
-    import os
-
-    being_written = {}
-
-    def open_file(path, mode="r", *args, original=io.open, **options):
-        name = str(path)
-        if "a" in mode and os.path.exists(name) and os.path.getsize(name):
-            raise OSError(append_errno, os.strerror(append_errno), name)
-        if "r" in mode and name in being_written and not being_written[name].closed:
-            raise FileNotFoundError(2, os.strerror(2), name)
-
-        file = original(path, mode, *args, **options)
-        if "w" in mode and not isinstance(path, int):
-            being_written[name] = file
-        return file
-
-    builtins.open = io.open = open_file
-
-
-def hide_shared_directory(n_looks):
-    """Make each rank believe that it has a mount of its own, as one without an exclusive mkdir does.
-
-    With 0 looks for rank 0's marker, the mount's cache hides the other nodes for good.
-    """
-    from decent.run import lock, shared_bucket, start
-
-    start.find_sharers = lambda world, log_dir: (world.rank,)
-    shared_bucket.is_on_fuse = lambda path: True
-    shared_bucket.N_LOOKS = n_looks
-    lock.RENEW_S = 0.02
-    lock._VERIFY_S = 0.02
-
-
-def fail_once(function, pattern, error_number):
-    """Make the first call of a function of `os` fail whose last path has a pattern."""
-    import os
-    import re
-    import sys
-
-    failed = []
-    original = getattr(os, function)
-
-    def call(*args, **options):
-        *_, path = (str(arg) for arg in args if not isinstance(arg, int))
-        if re.search(pattern, path) and not failed:
-            failed.append(path)
-            print("injected", file=sys.stderr)
-            raise OSError(error_number, os.strerror(error_number), path)
-        return original(*args, **options)
-
-    setattr(os, function, call)
-
-
-# --- Real mounts ---
+from tests.support.skips import skip_without
 
 
 class Bucket:

@@ -1,21 +1,20 @@
 """Runs of a user's copies of train.py, model.py and config.py."""
 
 import shutil
+import sys
 
+from tests.support.injection import inject
 from tests.support.launcher import ROOT
 from tests.support.samples import FILES
 
 Edit = tuple[str, str, str]  # a file, a piece of its text, and the replacement
 
 
-def importing_from(directory):
-    """Return the argument `first` of `Launcher.run` with which the front files come from a directory."""
-    return f"""
-import sys
-sys.path.insert(0, {str(directory)!r})
-for name in ("config", "model", "train"):
-    sys.modules.pop(name, None)
-"""
+def import_front_files_from(directory):
+    """Make this worker take the front files from a directory."""
+    sys.path.insert(0, str(directory))
+    for name in ("config", "model", "train"):
+        sys.modules.pop(name, None)
 
 
 def copy_front_files(directory, edits, *, root=ROOT):
@@ -28,7 +27,7 @@ def copy_front_files(directory, edits, *, root=ROOT):
         source = (directory / name).read_text()
         assert source.count(old) == 1, old
         (directory / name).write_text(source.replace(old, new))
-    return {"train_py": directory / "train.py", "first": importing_from(directory)}
+    return {"train_py": directory / "train.py", "first": inject(import_front_files_from, directory)}
 
 
 def register(kind):
@@ -42,7 +41,9 @@ def register(kind):
 
 def run_copies(launcher, directory, *overrides, **options):
     """Run the train.py in a directory, so that it imports the config.py and model.py beside it."""
-    return launcher.run(*overrides, train_py=directory / "train.py", first=importing_from(directory), **options)
+    return launcher.run(
+        *overrides, train_py=directory / "train.py", first=inject(import_front_files_from, directory), **options
+    )
 
 
 def edit_front_files(commit, directory):

@@ -16,14 +16,15 @@ import tempfile
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
 from tests.support.fork_server import ForkServer, Worker
-from tests.support.machine import skip_unless_git_checkout
+from tests.support.injection import NOTHING, Injection, inject, require_strikes
+from tests.support.skips import skip_unless_git_checkout
 
 ROOT = Path(__file__).resolve().parents[2]
 TRAIN_PY = ROOT / "train.py"
@@ -80,8 +81,10 @@ class Run:
     """The outcome of a run."""
 
     codes: list[int]  # The exit code of each rank. -14 (SIGALRM) means that it hung and was killed.
-    errors: list[str]  # The stderr of each rank.
+    stderr: list[str]  # of each rank
     log_dir: Path
+    stdout: list[str] = field(default_factory=list)  # of each forked rank
+    cwd: Path | None = None  # the workers' working directory
 
     @property
     def dir(self) -> Path:
@@ -105,8 +108,8 @@ class Run:
 
     def error_line(self) -> str:
         """Check that every rank exited with code 2 and that they printed one line between them, and return it."""
-        assert self.codes == [2] * len(self.codes), self.errors
-        lines = "".join(self.errors).splitlines()
+        assert self.codes == [2] * len(self.codes), self.stderr
+        lines = "".join(self.stderr).splitlines()
         assert len(lines) == 1, lines
         return lines[0]
 
@@ -149,7 +152,7 @@ class Launcher:
         env: dict[str, str] | None = None,
         last_rank: tuple[str, ...] = (),
         log_dirs: Sequence[Path] = (),
-        first: str = "",
+        first: Injection = NOTHING,
         train_py: Path = TRAIN_PY,
         timeout_s: int = 60,
         code: int | None = None,
@@ -160,13 +163,14 @@ class Launcher:
             nodes: The number of simulated nodes over which the workers are spread evenly.
             last_rank: Additional overrides for the last rank only.
             log_dirs: One log_dir per node, to simulate node-local storage.
-            first: Python code that each worker runs before the script. faults.py has the common snippets.
+            first: What each worker calls before the script: see injection.py.
             train_py: The script to run.
             code: The exit code that every worker must have. None accepts any.
         """
         from torch.distributed import TCPStore  # pytest-xdist's main process imports this file, and needs no torch.
 
         place = self.place()
+        first_code = first.as_code(place)
 
         # Like torchrun's agent, the launcher hosts the rendezvous store.
         store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
@@ -186,16 +190,22 @@ class Launcher:
 
             argv = self.arguments(config, worker_overrides, train_py)
             output_prefix = str(place / f"rank{rank}")
-            workers.append(Worker(argv, worker_env, cwd=str(place), output_prefix=output_prefix, first=first))
+            workers.append(Worker(argv, worker_env, cwd=str(place), output_prefix=output_prefix, first=first_code))
 
         codes = self.server.run(workers, timeout_s)
-        errors = [(place / f"rank{rank}.err").read_text() for rank in range(n)]
+        stderr = [(place / f"rank{rank}.err").read_text() for rank in range(n)]
+        stdout = [(place / f"rank{rank}.out").read_text() for rank in range(n)]
         if code is not None:
-            assert codes == [code] * n, errors
-        return Run(codes, errors, place / "log")
+            assert codes == [code] * n, stderr
+        require_strikes(place, "".join(stderr))
+        return Run(codes, stderr, place / "log", stdout, cwd=place)
+
+    def run_instead(self, program: Injection, **options: Any) -> Run:
+        """Like `run`, but the workers make these calls in place of train.py."""
+        return self.run(first=program + inject(sys.exit), **options)
 
     def start(
-        self, place: Path, *overrides: str, torchrun: tuple[str, ...] = (), first: str = "", **env: str
+        self, place: Path, *overrides: str, torchrun: tuple[str, ...] = (), first: Injection = NOTHING, **env: str
     ) -> "subprocess.Popen[str]":
         """Start a run in fresh processes, under torchrun if its options are given. Pass the result to `finish`."""
         script, *arguments = self.arguments(None, overrides)
@@ -204,7 +214,7 @@ class Launcher:
             lines = [
                 "import runpy, sys",
                 f"sys.path.insert(0, {str(ROOT)!r})",
-                first,
+                first.as_code(place),
                 f"runpy.run_path({script!r}, run_name='__main__')",
             ]
             wrapper = place / "worker.py"
@@ -221,9 +231,9 @@ class Launcher:
 
 
 @contextmanager
-def open_launcher(folder: Path, *, first: str = "", env: dict[str, str] | None = None) -> Iterator[Launcher]:
-    """Yield a Launcher whose fork server has these arguments of ForkServer."""
-    server = ForkServer(ROOT, first, env)
+def open_launcher(folder: Path, *, first: Injection = NOTHING, env: dict[str, str] | None = None) -> Iterator[Launcher]:
+    """Yield a Launcher whose fork server calls `first` before it imports torch, and has these further variables."""
+    server = ForkServer(ROOT, first.as_code(folder), env)
     try:
         yield Launcher(folder, server)
     finally:
@@ -263,7 +273,10 @@ def finish(place: Path, *processes: "subprocess.Popen[str]") -> Run:
         for process in processes:
             process.terminate()  # torchrun forwards the signal to its workers.
             process.wait()
-    return Run(codes, [(place / "err").read_text()], place / "log")
+
+    stderr = (place / "err").read_text()
+    require_strikes(place, stderr)
+    return Run(codes, [stderr], place / "log", cwd=place)
 
 
 def copy_checkout(destination: Path) -> None:
@@ -304,5 +317,5 @@ def assert_refused(run: Run, *parts: str) -> None:
 
 def timeless(run: Run, *, code: int = 0) -> list[dict[str, Any]]:
     """Check the exit code of every rank, and return the metrics that do not depend on timing."""
-    assert run.codes == [code] * len(run.codes), run.errors
+    assert run.codes == [code] * len(run.codes), run.stderr
     return [{key: value for key, value in record.items() if key in DETERMINISTIC_METRICS} for record in run.metrics]

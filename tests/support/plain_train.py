@@ -18,7 +18,7 @@ def saved_model_path(plain):
 
 def logged_evaluations(run):
     """Return the step and both losses of each evaluation in rank 0's output."""
-    return [tuple(map(float, fields[:3])) for fields in EVALUATION.findall(run.errors[0])]
+    return [tuple(map(float, fields[:3])) for fields in EVALUATION.findall(run.stderr[0])]
 
 
 def assert_same_training(plain, reference):

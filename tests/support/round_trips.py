@@ -1,4 +1,4 @@
-"""Counting how often a worker waits for the network before its first step. See `on_ranks` in ailments.py."""
+"""Counting how often a worker waits for the network before its first step."""
 
 import json
 from collections import Counter
@@ -8,6 +8,7 @@ import torch.distributed as dist
 
 from decent.ranks import liveness, rendezvous
 from decent.run.loop import Loop
+from tests.support.injection import before_call
 
 
 def count_round_trips(path):
@@ -36,9 +37,6 @@ def count_round_trips(path):
     for module in (rendezvous, liveness):
         count(module, "ask_all", lambda: 2)  # one to wait for the keys, and one to read them
 
-    def next_batch(loop, original=Loop.next_batch):
-        Loop.next_batch = original
+    @before_call(1, Loop, "next_batch")
+    def write_counts(_):
         Path(path).write_text(json.dumps(counts))
-        return original(loop)
-
-    Loop.next_batch = next_batch

@@ -7,7 +7,7 @@ from tests.support.launcher import ROOT
 FILES = ROOT / "tests/files"
 
 
-def write_corpus(folder):
+def write_sample_corpus(folder):
     """Write the token files on which the runs in FILES were trained."""
     folder.mkdir()
     for split, n_tokens in (("train", 1000), ("val", 300)):

@@ -9,6 +9,7 @@ from torch import nn
 from decent.replica.base import Replica
 from decent.run import job
 from tests.multirank.workers import bytes_received
+from tests.support.injection import replacing
 
 
 class Adapted(nn.Module):
@@ -39,21 +40,25 @@ def wrap(gpt, cfg, world, optimizer):
     return model
 
 
-def draw_like_another_cpu():
-    """Change the last bits of all normally distributed initial weights."""
-    normal_ = nn.init.normal_
-    nn.init.normal_ = lambda x, mean=0, std=1, **_: normal_(x, mean, (1 + 2**-22) * std)
+def draw_like_another_cpu(std_factor=1 + 2**-22):
+    """Change all normally distributed initial weights a little, by default in their last bits."""
+
+    @replacing(nn.init, "normal_")
+    def normal_(original, x, mean=0, std=1, **_):
+        return original(x, mean, std_factor * std)
 
 
 def count_bytes_of_start():
     """Write to a file how many bytes per parameter this rank receives from Run.open() to the end of Run.resume()."""
     before = []
 
-    def open_run(run, *args, original=job.Run.open):
+    @replacing(job.Run, "open")
+    def open_run(original, run, *args):
         before.append(bytes_received())
         return original(run, *args)
 
-    def resume(run, checkpoints, original=job.Run.resume):
+    @replacing(job.Run, "resume")
+    def resume(original, run, checkpoints):
         step = original(run, checkpoints)
         model = checkpoints.model
 
@@ -65,9 +70,6 @@ def count_bytes_of_start():
         n_parameters = sum(p.numel() for p in model.parameters())
         Path(f"received{run.world.rank}").write_text(str(n_bytes / n_parameters))
         return step
-
-    job.Run.open = open_run
-    job.Run.resume = resume
 
 
 if __name__ == "__main__":

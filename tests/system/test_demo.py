@@ -52,9 +52,9 @@ def test_lab_in_a_user_namespace_limits_its_links():
 @pytest.mark.timeout(1500)
 def test_gossip_and_streaming_beat_ddp_in_the_same_time(tmp_path):
     process = start_demo(tmp_path)
-    output, errors = process.communicate(timeout=1200)  # Busy cores slow it down up to four times.
-    assert process.returncode == 0, errors
-    assert "Traceback" not in errors
+    output, stderr = process.communicate(timeout=1200)  # Busy cores slow it down up to four times.
+    assert process.returncode == 0, stderr
+    assert "Traceback" not in stderr
 
     _, _, *rows = [line.strip("|").split("|") for line in output.splitlines() if line.startswith("|")]
     steps = {name.strip(): int(n_steps) for name, _, n_steps, _, _ in rows}
@@ -74,9 +74,9 @@ def test_ctrl_c_leaves_nothing_behind(tmp_path):
     assert len(processes_that_use(tmp_path)) > 4
 
     process.send_signal(signal.SIGINT)
-    _, errors = process.communicate(timeout=60)
+    _, stderr = process.communicate(timeout=60)
     assert process.returncode == 130
-    assert "Traceback" not in errors
+    assert "Traceback" not in stderr
 
     wait_until(lambda: not processes_that_use(tmp_path))
     assert list((tmp_path / "tmp").iterdir()) == []

@@ -15,8 +15,10 @@ from config import load_config
 from decent.run.checkpoint.handover import MAX_MISSED_STEPS
 from scripts.lab.network import build_lab
 from tests.support.checkpoints import assert_equal
+from tests.support.injection import inject
+from tests.support.join_commands import ENDLESS, JOIN, Machine, stopping
 from tests.support.long_form import IS_LONG
-from tests.support.machines import ENDLESS, JOIN, Machine, stopping
+from tests.support.traffic import record_traffic
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow, pytest.mark.fault]
 
@@ -37,62 +39,12 @@ RESTART = 0.5
 RESTART_WITH_PROBE = 1.25
 EVALUATION = 0.1
 
-# After every training step, the worker records its process id and the bytes that its machine has received and sent.
-# Then it sleeps, so that it does not starve the processes that are starting. A machine that has waited in the lobby
-# counts from the start of its worker, because its visits there grow with the time that the others need.
-COUNT_BYTES = """
-def has_note(name):
-    return os.path.exists(os.path.join(os.environ["DECENT_JOIN_NOTES"], name))
-
-def count_bytes(direction):
-    return int(open(f"/sys/class/net/eth0/statistics/{direction}_bytes").read())
-
-def record_bytes(pid):
-    with open("traffic", "a") as file:
-        print(pid, count_bytes("rx"), count_bytes("tx"), file=file)
-
-def record_evaluations():
-    import contextlib, decent.run.evaluation as evaluation
-
-    @contextlib.contextmanager
-    def model_to_score(run, log, model, step, original=evaluation.model_to_score):
-        model.wait()  # The exchange in flight belongs to the step.
-        run.world.barrier()
-        before = count_bytes("tx")
-        with original(run, log, model, step) as consensus_distance:
-            yield consensus_distance
-        with open("evaluations", "a") as file:
-            print(step, count_bytes("tx") - before, file=file)
-
-    evaluation.model_to_score = model_to_score
-    sys.modules["__main__"].model_to_score = model_to_score
-
-def record_step(*_):
-    if has_note("is_training"):
-        record_bytes(os.getpid())
-        time.sleep(0.4)
-
-def start_recording():
-    from torch.optim.optimizer import register_optimizer_step_post_hook
-    register_optimizer_step_post_hook(record_step)
-    record_evaluations()
-
-def record_first_start():
-    if not has_note("has_trained"):
-        record_bytes(0)
-
-if "LOCAL_RANK" in os.environ:
-    before_import("decent.run.start", start_recording)
-    when_worker_starts(record_first_start)
-"""
-
 
 def build_machines(lab, launcher, tmp_path):
     machines = []
     for node in lab.nodes:
         machine = Machine(launcher, tmp_path / node, partial(lab.command, node=node, cwd=tmp_path / node), step_s=0)
-        with open(machine.directory / "sitecustomize.py", "a") as file:
-            file.write(COUNT_BYTES)
+        machine.call_at_startup(inject(record_traffic))
         machines.append(machine)
     return machines
 
@@ -139,7 +91,7 @@ def assert_same_result(machines, n_steps, n_parameters, *, scored):
 
 
 @pytest.mark.timeout(1500)
-@pytest.mark.parametrize("method", METHODS if IS_LONG else ["gossip"])  # test_evening.py also covers streaming.
+@pytest.mark.parametrize("method", METHODS if IS_LONG else ["gossip"])  # test_faulty_machines.py also covers streaming.
 def test_every_change_takes_one_restart_and_sends_a_model_only_to_those_without(launcher, tmp_path, method):
     settings = f"{ENDLESS} {SETTINGS} {METHODS[method]}"
     cfg = load_config(launcher.config, settings.split())

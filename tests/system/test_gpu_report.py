@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from tests.support.launcher import ROOT
-from tests.support.machine import skip_without_mock_gpu
+from tests.support.skips import skip_without_mock_gpu
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 

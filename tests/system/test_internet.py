@@ -14,9 +14,9 @@ import pytest
 from decent.ranks.liveness import LINK_S
 from decent.run.checkpoint.manager import GOSSIP_LAG_STEPS
 from scripts.lab.network import build_lab
+from tests.support.join_commands import ENDLESS, JOIN, Machine, stopping
 from tests.support.launcher import ROOT
 from tests.support.long_form import IS_LONG
-from tests.support.machines import ENDLESS, JOIN, Machine, stopping
 
 TOOLS = ("wg-quick", "wireguard-go", "nft", "ping", "ss")
 needs_tools = pytest.mark.skipif(

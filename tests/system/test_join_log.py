@@ -7,7 +7,7 @@ from functools import partial
 import pytest
 
 from scripts.lab.network import build_lab
-from tests.support.machines import JOIN, Machine, stopping
+from tests.support.join_commands import JOIN, Machine, stopping
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow, pytest.mark.fault]
 

@@ -4,42 +4,29 @@ import os
 import signal
 import subprocess
 import sys
+from functools import partial
 
 import pytest
 
 from scripts.launch import main as launch
+from tests.support.injection import inject
 from tests.support.launcher import ROOT, wait_until
+from tests.support.light_programs import fail_to_save_on_ctrl_c, imitate_training, raise_key_error
 from tests.support.ports import listening_addresses
 
 LAUNCH = [sys.executable, str(ROOT / "scripts/launch.py"), "--nproc_per_node=2"]
 
-# Rank 1 runs the code in its argument. Like train.py, both ranks "save" on a signal, and exit with 128 + its number.
-WORKER = """
-import os, signal, sys, time
-def stop(number, frame):
-    sys.exit(0 if number == signal.SIGUSR1 else 128 + number)
-for number in signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1:
-    signal.signal(number, stop)
 
-if os.environ["RANK"] == "1":
-    while not os.path.exists("ready0"):
-        time.sleep(0.01)
-    exec(sys.argv[1])
-open("ready" + os.environ["RANK"], "w").close()
-time.sleep(60)
-"""
-
-
-def run_workers(directory, code="", *, send=None, options=()):
+def run_workers(directory, on_rank_1=None, *, send=None, options=()):
     """Return the exit code as a shell reports it, and the lines of stderr."""
-    (directory / "worker.py").write_text(WORKER)
-    command = [*LAUNCH, *options, "worker.py", code]
+    (directory / "worker.py").write_text(inject(imitate_training, on_rank_1).as_code(directory))
+    command = [*LAUNCH, *options, "worker.py"]
     with subprocess.Popen(command, cwd=directory, stderr=subprocess.PIPE, text=True) as process:
         if send:
             wait_until((directory / "ready1").exists)
             process.send_signal(send)
-        _, errors = process.communicate(timeout=90)
-    return (process.returncode if process.returncode >= 0 else 128 - process.returncode), errors.splitlines()
+        _, stderr = process.communicate(timeout=90)
+    return (process.returncode if process.returncode >= 0 else 128 - process.returncode), stderr.splitlines()
 
 
 @pytest.mark.parametrize(("number", "expected"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGUSR1, 0)])
@@ -48,23 +35,23 @@ def test_signal_reaches_the_workers_and_gives_its_exit_code(tmp_path, number, ex
 
 
 def test_failure_to_save_is_not_reported_as_a_clean_stop(tmp_path):
-    assert run_workers(tmp_path, "signal.signal(signal.SIGINT, lambda *_: sys.exit(1))", send=signal.SIGINT) == (1, [])
+    assert run_workers(tmp_path, fail_to_save_on_ctrl_c, send=signal.SIGINT) == (1, [])
 
 
 def test_traceback_of_a_users_script_is_the_last_output(tmp_path):
-    exit_code, lines = run_workers(tmp_path, "raise KeyError('mine')")
+    exit_code, lines = run_workers(tmp_path, raise_key_error)
     assert (exit_code, lines[-1]) == (1, "KeyError: 'mine'")
     assert sum(line.startswith("Traceback") for line in lines) == 1
 
 
 def test_killed_worker_is_named(tmp_path):
-    exit_code, [line] = run_workers(tmp_path, "os.kill(os.getpid(), signal.SIGKILL)")
+    exit_code, [line] = run_workers(tmp_path, partial(signal.raise_signal, signal.SIGKILL))
     assert exit_code == 137
     assert "rank 1 " in line
 
 
 def test_redirected_error_is_pointed_to(tmp_path):
-    exit_code, [line] = run_workers(tmp_path, "sys.exit(3)", options=["--redirects=3", "--log-dir=logs"])
+    exit_code, [line] = run_workers(tmp_path, partial(sys.exit, 3), options=["--redirects=3", "--log-dir=logs"])
     assert exit_code == 3
     assert "logs/" in line
 

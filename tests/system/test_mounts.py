@@ -2,14 +2,18 @@
 
 import json
 import re
+import time
 from contextlib import ExitStack, suppress
 
 import pytest
 import torch
 
+from decent import DecentDP
 from tests.support.buckets import serve_bucket
 from tests.support.checkpoints import steps_saved
-from tests.support.faults import CRASH, at_call, slow_forward
+from tests.support.faults.processes import CRASH
+from tests.support.faults.speed import slow_forward
+from tests.support.injection import NOTHING, inject
 from tests.support.launcher import EVALUATION, ROOT, Run, timeless, wait_until
 from tests.unit.data.commands import run_script
 
@@ -46,17 +50,17 @@ def test_killed_run_on_two_nodes_resumes_on_fresh_mounts(launcher, bucket, cache
     def train(names, *, first, code, until):
         with ExitStack() as stack:
             log_dirs = [stack.enter_context(bucket.mounted(name, *CACHES[cache])) / "log" for name in names]
-            paced = slow_forward(sequence_s=0.05) + first
+            paced = inject(slow_forward, sequence_s=0.05) + first
             run = launcher.run(*KEYS, n=2, nodes=2, log_dirs=log_dirs, first=paced, code=code, timeout_s=200)
             wait_until(until)
         return run
 
-    kill = "time.sleep(8)\n" + CRASH  # A cache uploads a file after 5 s.
-    train("ab", first=at_call(18, "DecentDP.mix", kill), code=137, until=lambda: has_uploaded(15))
-    resumed = train("cd", first="", code=0, until=has_all_records)
+    kill = inject(time.sleep, 8) + CRASH  # A cache uploads a file after 5 s.
+    train("ab", first=kill.at_call(18, DecentDP, "mix"), code=137, until=lambda: has_uploaded(15))
+    resumed = train("cd", first=NOTHING, code=0, until=has_all_records)
 
-    assert "step-000000015: step 15" in resumed.errors[0]
-    assert "ERROR" not in resumed.errors[0]
+    assert "step-000000015: step 15" in resumed.stderr[0]
+    assert "ERROR" not in resumed.stderr[0]
     assert timeless(stored) == timeless(launcher.run(*KEYS, n=2, nodes=2))
     assert [int(match[1]) for match in map(EVALUATION.fullmatch, stored.log) if match] == [5, 10, 15, 20, 25, 30]
     assert 30 in steps_saved(stored.log_dir)
@@ -69,11 +73,11 @@ def test_second_run_is_refused_on_the_same_mount_and_on_another(launcher, bucket
     owner = bucket.objects / "log/run/owner.json"
 
     with bucket.mounted("a", *options) as own, bucket.mounted("b", *options) as other:
-        first = launcher.start(tmp_path, *endless, f"log_dir={own}/log", first=slow_forward(sequence_s=0.05))
+        first = launcher.start(tmp_path, *endless, f"log_dir={own}/log", first=inject(slow_forward, sequence_s=0.05))
         try:
             wait_until(owner.exists)
             for mount in (own, other):
-                assert "is in use" in launcher.run(*endless, f"log_dir={mount}/log", code=2).errors[0]
+                assert "is in use" in launcher.run(*endless, f"log_dir={mount}/log", code=2).stderr[0]
             assert json.loads(owner.read_text())["pid"] == first.pid
         finally:
             first.terminate()

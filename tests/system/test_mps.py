@@ -3,14 +3,18 @@
 from pathlib import Path
 
 import pytest
+import torch
 
+from tests.pretended_gpu import values
 from tests.support.checkpoints import assert_equal, rewind, run_in, saved_states
+from tests.support.faults.processes import set_arguments, set_attribute
+from tests.support.injection import inject
 from tests.support.launcher import ROOT, timeless
 from tests.support.models import save_model
 
 pytestmark = [pytest.mark.slow, pytest.mark.linux, pytest.mark.timeout(600)]
 
-PLUG_IN = "from tests.pretended_gpu.values import plug_in; plug_in('mps')"
+PLUG_IN = inject(values.plug_in, "mps")
 MPS = "train.device=mps"
 METHODS = {
     "gossip": "",
@@ -48,9 +52,9 @@ def test_dropout_resumes_bitwise_from_the_generator_of_the_gpu(mps_launcher, tmp
 
 def test_defaults_for_cuda_fall_back_to_eager_float32(mps_launcher):
     keys = (MPS, "train.compile=true", "train.amp=true", "model.n_embd=64")  # wide enough for AccumAdamW to compile
-    run = mps_launcher.run(*keys, first=f"{PLUG_IN}; torch.compile = None", code=0)
-    assert "train.compile is ignored on MPS" in run.errors[0]
-    assert "Precision: float32" in run.errors[0]
+    run = mps_launcher.run(*keys, first=PLUG_IN + inject(set_attribute, torch, "compile", None), code=0)
+    assert "train.compile is ignored on MPS" in run.stderr[0]
+    assert "Precision: float32" in run.stderr[0]
 
 
 def test_evaluate_script_scores_like_the_cpu(mps_launcher, tmp_path):
@@ -59,10 +63,10 @@ def test_evaluate_script_scores_like_the_cpu(mps_launcher, tmp_path):
 
     outputs = []
     for device in ("cpu", "mps"):
-        first = f"{PLUG_IN}; argv[1:] = ['{tmp_path}/model.pth', '{tmp_path}/text.txt', '--device={device}']"
+        first = PLUG_IN + inject(set_arguments, f"{tmp_path}/model.pth", f"{tmp_path}/text.txt", f"--device={device}")
         run = mps_launcher.run(
             train_py=ROOT / "scripts/evaluate.py", first=first, env={"HOME": str(Path.home())}, code=0
         )
-        outputs.append((run.log_dir.parent / "rank0.out").read_text())
+        outputs.append(run.stdout[0])
     assert "perplexity" in outputs[0].lower()
     assert outputs[0] == outputs[1]

@@ -1,5 +1,6 @@
 """scripts/profile_cluster.py: its file for predict.py, and its errors."""
 
+import os
 from pathlib import Path
 
 import pytest
@@ -7,6 +8,7 @@ import pytest
 from config import load_config
 from scripts import predict, profile_cluster
 from scripts.common.hardware import Hardware, plan_work
+from tests.support.injection import inject
 
 
 def profile(launcher, *arguments, code):
@@ -15,7 +17,7 @@ def profile(launcher, *arguments, code):
 
 
 def test_predict_reads_what_was_measured(launcher, capsys):
-    place = profile(launcher, "--out", "cluster.toml", code=0).log_dir.parent
+    place = profile(launcher, "--out", "cluster.toml", code=0).cwd
     printed = (place / "rank0.out").read_text()
     for part in ("backward", "all-reduce across nodes", "exp, round 1 of 1", "alternating-exp-ring, round 2 of 2"):
         assert f"\n{part}" in printed
@@ -38,12 +40,12 @@ def test_predict_reads_what_was_measured(launcher, capsys):
 def test_invalid_input_ends_all_ranks_with_one_line(launcher, argument, message):
     run = profile(launcher, argument, code=2)
     assert message in run.error_line()
-    assert run.errors[1] == ""
+    assert run.stderr[1] == ""
 
 
 def test_only_an_earlier_profile_is_replaced_by_default(launcher, tmp_path):
     def profile_here(code):
-        first = f"import os; os.chdir('{tmp_path}')"
+        first = inject(os.chdir, tmp_path)
         return launcher.run(n=1, train_py=Path(profile_cluster.__file__), first=first, code=code)
 
     output = tmp_path / "cluster.toml"
@@ -58,6 +60,6 @@ def test_only_an_earlier_profile_is_replaced_by_default(launcher, tmp_path):
 
 def test_one_node_measures_only_its_local_links(launcher):
     run = launcher.run(n=2, train_py=Path(profile_cluster.__file__), code=0)
-    hardware = Hardware.read(run.log_dir.parent / "cluster.toml")
+    hardware = Hardware.read(run.cwd / "cluster.toml")
     assert hardware.bandwidth is None
     assert 1e6 < hardware.local_bandwidth < 1e11

@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from scripts.lab import pauses
+from tests.support.join_commands import Commands, Machine, stopping
 from tests.support.launcher import ROOT, copy_checkout, wait_until
-from tests.support.machines import Commands, Machine, stopping
 
 pytestmark = pytest.mark.linux
 

@@ -3,6 +3,7 @@
 Set N_FAULTS to inject more random faults than one for each method.
 """
 
+import ctypes
 import os
 import random
 import re
@@ -18,7 +19,8 @@ import pytest
 from decent.ranks.liveness import LINK_S
 from scripts.lab.network import build_lab
 from tests.support.checkpoints import steps_saved
-from tests.support.faults import record_pid, recorded_pids
+from tests.support.faults.processes import host_own_store, record_pid, recorded_pids, set_variables
+from tests.support.injection import current_rank, inject
 from tests.support.launcher import ROOT, wait_until
 from tests.support.long_form import IS_LONG
 
@@ -48,17 +50,18 @@ METHODS = {
 N_FAULTS = int(os.environ.get("N_FAULTS", len(METHODS)))
 
 
+def enter_node(lab_pid, workers_per_node):
+    node = current_rank() // workers_per_node
+    namespace = os.open(f"/proc/{lab_pid}/root/run/netns/node{node}", os.O_RDONLY)
+    assert ctypes.CDLL(None).setns(namespace, 0) == 0
+    set_variables(MASTER_ADDR="10.88.0.11")
+    host_own_store(29500)
+
+
 def enter_nodes(lab, place, workers_per_node):
-    """Return Python code with which a worker of the launcher moves to its node, and writes down its process id."""
+    """Return an injection with which a worker of the launcher writes down its process id, and moves to its node."""
     [lab_pid] = re.findall(r"--target=(\d+)", " ".join(lab.command()))
-    return f"""
-{record_pid(place)}
-import ctypes
-rank = int(os.environ["RANK"])
-namespace = os.open(f"/proc/{lab_pid}/root/run/netns/node{{rank // {workers_per_node}}}", os.O_RDONLY)
-assert ctypes.CDLL(None).setns(namespace, 0) == 0
-os.environ.update(MASTER_ADDR="10.88.0.11", MASTER_PORT="29500", TORCHELASTIC_USE_AGENT_STORE="False")
-"""
+    return inject(record_pid, place) + inject(enter_node, lab_pid, workers_per_node)
 
 
 def steps_logged(log_dir):
@@ -66,9 +69,9 @@ def steps_logged(log_dir):
     return [int(step) for step in re.findall(r"Trained to step (\d+)", log.read_text() if log.exists() else "")]
 
 
-def ranks_named(errors):
+def ranks_named(stderr):
     """Return the ranks that a worker's last line blames."""
-    last_line = errors.strip().splitlines()[-1]
+    last_line = stderr.strip().splitlines()[-1]
     cause = re.sub(r"^rank \d+: ", "", last_line)
     return {int(rank) for ranks in re.findall(r"ranks? ([\d, ]*\d)", cause) for rank in ranks.split(",")}
 
@@ -87,7 +90,7 @@ def check_fault(launcher, place, method, *, mbit, victim, is_silent, delay_s, ov
 
         wait_until(lambda: all(map(steps_logged, log_dirs)) or running.done())
         time.sleep(delay_s)
-        assert not running.done(), running.result().errors
+        assert not running.done(), running.result().stderr
         fault_s = time.time()
         if is_silent:
             lab.run("ip", "link", "set", f"node{victim_node}", "down")
@@ -99,8 +102,8 @@ def check_fault(launcher, place, method, *, mbit, victim, is_silent, delay_s, ov
 
     survivors = set(range(n_workers)) - lost
     for rank in survivors:
-        assert run.codes[rank] == 1, run.errors[rank]
-        assert set() < ranks_named(run.errors[rank]) <= lost, run.errors[rank]
+        assert run.codes[rank] == 1, run.stderr[rank]
+        assert set() < ranks_named(run.stderr[rank]) <= lost, run.stderr[rank]
 
     delays_s = []
     for log_dir in {log_dirs[rank // method.workers_per_node] for rank in survivors}:
@@ -110,7 +113,7 @@ def check_fault(launcher, place, method, *, mbit, victim, is_silent, delay_s, ov
             for index in log_dir.glob("run/checkpoint/step-*/index.json")
             if int(index.parent.name[5:14]) >= last_step
         ]
-        assert saved_s, f"step {last_step} is not among {steps_saved(log_dir)} in {log_dir}: {run.errors}"
+        assert saved_s, f"step {last_step} is not among {steps_saved(log_dir)} in {log_dir}: {run.stderr}"
         delays_s.append(min(saved_s) - fault_s)
     return max(delays_s)
 
@@ -171,8 +174,8 @@ def test_outage_is_survived_up_to_the_limit(launcher, tmp_path, overrides, outag
             os.kill(recorded_pids(tmp_path)[0], signal.SIGTERM)
         run = running.result()
 
-    assert run.codes == [128 + signal.SIGTERM if survives else 1] * 2, run.errors
-    assert survives or "lost rank 1 (node silent for" in run.errors[0]
+    assert run.codes == [128 + signal.SIGTERM if survives else 1] * 2, run.stderr
+    assert survives or "lost rank 1 (node silent for" in run.stderr[0]
 
 
 OWN_LOOP = """
@@ -214,10 +217,10 @@ def test_own_loop_raises_and_its_process_exits(launcher, tmp_path, wrapper):
             for rank in range(2)
         )
         victim.communicate(timeout=60)
-        _, errors = survivor.communicate(timeout=20)
+        _, stderr = survivor.communicate(timeout=20)
 
-    assert survivor.returncode == 1, errors
-    assert re.search(r"PeerError: .*lost rank 1 \(process died\)$", errors), errors
+    assert survivor.returncode == 1, stderr
+    assert re.search(r"PeerError: .*lost rank 1 \(process died\)$", stderr), stderr
 
 
 @pytest.mark.slow

@@ -11,29 +11,36 @@ from functools import partial
 import pytest
 
 from scripts.lab.network import build_lab
+from tests.support.faults.startup import (
+    break_imports_on_demand,
+    fill_gpu_on_demand,
+    retry_memory_sooner,
+    vanish_in_the_rendezvous,
+)
+from tests.support.injection import inject
+from tests.support.join_commands import ENDLESS, JOIN, Machine, stopping
 from tests.support.launcher import ROOT
 from tests.support.long_form import IS_LONG
-from tests.support.machines import ENDLESS, JOIN, Machine, stopping
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow, pytest.mark.fault, pytest.mark.timeout(1200)]
 
 FIRST_ADDRESS = "10.88.0.11"
-RETRY_SOONER = "from scripts.common import join_workers; join_workers.MEMORY_RETRY_S = 10"
 
 
 @contextmanager
-def training(launcher, tmp_path, n_machines, settings=""):
-    """Yield a lab and its machines, once they all train."""
+def training(launcher, tmp_path, n_machines, settings="", *, faults=None):
+    """Yield a lab and its machines, once they all train. `faults` has an injection by the index of its machine."""
     with build_lab(["unlimited"] * n_machines) as lab:
         enter = {node: partial(lab.command, node=node, cwd=tmp_path / node) for node in lab.nodes}
         with stopping(*(Machine(launcher, tmp_path / node, enter[node]) for node in lab.nodes)) as machines:
             if not IS_LONG:
                 for machine in machines:
-                    machine.patch_command(RETRY_SOONER)
+                    machine.call_at_startup(inject(retry_memory_sooner))
+            for index, fault in (faults or {}).items():
+                machines[index].call_at_startup(fault)
 
             first, *others = machines
             for machine in others:
-                machine.allow_mishaps()
                 machine.start(f"{JOIN} {FIRST_ADDRESS} data_dir={launcher.corpus}")
             for machine in others:
                 machine.wait_for(lambda machine=machine: "no run listens" in machine.output)
@@ -113,8 +120,8 @@ def test_one_of_two_friends_who_lose_each_other_waits_outside(launcher, tmp_path
 
 
 def test_machine_whose_workers_can_no_longer_start_waits_outside_and_gives_up(launcher, tmp_path):
-    with training(launcher, tmp_path, 3) as (_, (first, sound, broken)):
-        (broken.directory / "broken_import").touch()
+    with training(launcher, tmp_path, 3, faults={2: inject(break_imports_on_demand)}) as (_, (first, sound, broken)):
+        (broken.directory / "broken").touch()
         restart_workers(sound)
         sound.wait_for_training(2)
         state, reason = states(sound)["node2"]
@@ -132,7 +139,8 @@ def test_machine_whose_workers_can_no_longer_start_waits_outside_and_gives_up(la
 
 
 def test_machines_sit_out_a_lack_of_gpu_memory_and_restart_nobody_meanwhile(launcher, tmp_path):
-    with training(launcher, tmp_path, 2) as (_, (first, friend)):
+    faults = dict.fromkeys([0, 1], inject(fill_gpu_on_demand))
+    with training(launcher, tmp_path, 2, faults=faults) as (_, (first, friend)):
         for gamer, state in [(friend, "blocked"), (first, "starting")]:
             n_starts = len(first.starts)
             (gamer.directory / "full_gpu").touch()
@@ -149,7 +157,8 @@ def test_machines_sit_out_a_lack_of_gpu_memory_and_restart_nobody_meanwhile(laun
 
 def test_loss_inside_the_rendezvous_costs_the_others_no_state(launcher, tmp_path):
     streaming = "train.backend=diloco train.streaming=true"
-    with training(launcher, tmp_path, 3, streaming) as (_, (first, sound, vanishing)):
+    faults = {2: inject(vanish_in_the_rendezvous)}
+    with training(launcher, tmp_path, 3, streaming, faults=faults) as (_, (first, sound, vanishing)):
         (vanishing.directory / "power_failure").touch()
         restart_workers(vanishing)
         sound.wait_for_training(2, n_steps=3)

@@ -1,5 +1,6 @@
 """The advice in a run's closing lines. Each test follows it as printed, and checks that it does what it says."""
 
+import errno
 import pickle
 import shlex
 import shutil
@@ -9,9 +10,12 @@ import numpy as np
 import pytest
 import torch
 
+from decent import DecentDP
+from model import GPT
 from scripts import sample
 from tests.support.checkpoints import run_in
-from tests.support.faults import as_source, at_call, send_signal
+from tests.support.faults.processes import send_signal
+from tests.support.injection import arm, inject, replacing
 from tests.support.launcher import VOCAB_SIZE, write_corpus
 from tests.unit.data.commands import run_main as prepare
 
@@ -30,7 +34,7 @@ class Command:
         self._overrides = overrides
 
         run = launcher.run(f"log_dir={log_dir}", *overrides, code=code, **options)
-        self.lines = run.errors[0].splitlines()
+        self.lines = run.stderr[0].splitlines()
         self.dir = log_dir / self.line("Run directory").partition(f"{log_dir}/")[2].partition(" (")[0]
         self.steps = [int(line.split()[3].rstrip(",")) for line in self.lines if "Val loss" in line]  # evaluated ones
 
@@ -102,7 +106,7 @@ def split_anew(corpus):
 
 
 def test_stopped_run_resumes_and_samples(train, corpus, capsys):
-    stop = at_call(2, "DecentDP.mix", send_signal(signal.SIGTERM))
+    stop = inject(send_signal, signal.SIGTERM).at_call(2, DecentDP, "mix")
     stopped = train(f"data_dir={corpus}", "log.run_name=007", "log.eval_interval=1000", first=stop, code=143)
     assert stopped.sample(capsys) == str(stopped.dir / "checkpoint")
 
@@ -165,17 +169,14 @@ def test_run_that_has_not_improved_its_model_is_tried_again_with_more_evaluation
 
 
 def diverge():
-    import model
-
-    def forward(self, *args, original=model.GPT.forward, **options):
-        logits, loss = original(self, *args, **options)
-        return logits, loss * float("nan") if self.training else loss
-
-    model.GPT.forward = forward
+    @replacing(GPT, "forward")
+    def forward(original, gpt, *args, **options):
+        logits, loss = original(gpt, *args, **options)
+        return logits, loss * torch.nan if gpt.training else loss
 
 
 def test_lower_rate_after_a_nan_trains_a_new_run(train):
-    failed = train("log.run_name=a", first=as_source(diverge), code=1)
+    failed = train("log.run_name=a", first=inject(diverge), code=1)
     assert "training stops" in failed.lines[-1]
 
     again = failed.follow("training stops")
@@ -265,19 +266,19 @@ def test_same_input_in_another_directory_is_warned_of_and_a_fixed_val_is_not(tra
 
 
 def fail_to_write_the_best_model(from_step):
-    import torch
+    strike = arm()
 
-    def save(content, file, original=torch.save):
+    @replacing(torch, "save")
+    def save(original, content, file):
         if "val_loss" in content and content["step"] >= from_step:
-            raise OSError(28, "No space left on device")
+            strike()
+            raise OSError(errno.ENOSPC, "No space left on device")
         original(content, file)
-
-    torch.save = save
 
 
 @pytest.mark.parametrize("from_step", [0, 12])
 def test_unwritten_best_model_is_sampled_from_its_checkpoint(train, corpus, capsys, from_step):
-    fault = as_source(fail_to_write_the_best_model, from_step)
+    fault = inject(fail_to_write_the_best_model, from_step)
     run = train(f"data_dir={corpus}", "log.run_name=a", first=fault)
     assert "after step 12, could not be written" in run.line("WARNING")
     assert run.sample(capsys) == str(run.dir / "checkpoint/step-000000012")
@@ -286,7 +287,7 @@ def test_unwritten_best_model_is_sampled_from_its_checkpoint(train, corpus, caps
 
 
 def test_unwritten_best_model_without_a_checkpoint_is_said_to_be_lost(train, overfitting, capsys):
-    run = train(*overfitting, "log.checkpoint_interval=1000", first=as_source(fail_to_write_the_best_model, 3))
+    run = train(*overfitting, "log.checkpoint_interval=1000", first=inject(fail_to_write_the_best_model, 3))
     assert "No checkpoint has its weights" in run.line("could not be written")
     assert "after step 2," in run.line("Best saved model")
     assert run.sample(capsys) == str(run.dir)

@@ -7,15 +7,16 @@ import torch
 from transformers import AutoModelForCausalLM
 
 from config import load_config
+from decent.models import llama, sampling
 from decent.run.weights.pretrained import read_model
 from scripts import export_hf
-from tests.support.ailments import on_ranks, run_another_llama
 from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
 from tests.support.friends import Friends
 from tests.support.front_files import run_copies
+from tests.support.injection import inject
 from tests.support.launcher import CONFIG, STILL, assert_refused, timeless
 from tests.support.models import save_llama
-from tests.support.samples import FILES, write_corpus
+from tests.support.samples import FILES, write_sample_corpus
 
 pytestmark = pytest.mark.extended
 
@@ -39,7 +40,7 @@ def test_llama_learns_and_resumes_bitwise(launcher, tmp_path, options, n):
     assert "h.0.mlp.gate_proj.weight" in read_model(whole.dir).read_weights()
 
     resumed = run_in(rewind(whole, tmp_path, to_step=5), launcher, *options, n=n, code=0)
-    assert "Resumed from" in resumed.errors[0]
+    assert "Resumed from" in resumed.stderr[0]
     assert_equal(saved_states(resumed), saved_states(whole))
 
 
@@ -99,19 +100,24 @@ def test_fine_tuned_llama_has_the_originals_sizes_and_positions(launcher, tmp_pa
     assert 0 < (tuned.model.norm.weight - original.model.norm.weight).abs().max() < 0.2
 
 
+def run_another_llama():
+    """Make this rank's llama.py seem to have been loaded from another source."""
+    llama.__loader__.path = sampling.__file__
+
+
 def test_ranks_compare_the_source_of_llama(launcher):
-    run = launcher.run(n=2, nodes=2, first=on_ranks([1], run_another_llama), code=2)
-    assert "source" in "".join(run.errors)
+    run = launcher.run(n=2, nodes=2, first=inject(run_another_llama).on_rank(1), code=2)
+    assert "source" in "".join(run.stderr)
 
 
 def test_run_that_86c0a8d_saved_opens_and_resumes(launcher, tmp_path):
     shutil.copytree(FILES / "86c0a8d/run", tmp_path / "log/run")
-    write_corpus(tmp_path / "data")
+    write_sample_corpus(tmp_path / "data")
     assert read_model(tmp_path / "log/run").sizes["n_kv_heads"] == 1
 
     options = (f"data_dir={tmp_path}/data", "train.n_steps=8")
     run = run_in(tmp_path / "log", launcher, *options, n=2, config=FILES / "86c0a8d/run/config.toml", code=0)
-    assert "Resumed from" in run.errors[0]
+    assert "Resumed from" in run.stderr[0]
     assert run.metrics[-1]["val_loss"] == pytest.approx(3.400466, rel=1e-4)  # That commit resumed to this loss.
 
 

@@ -16,7 +16,7 @@ from data.tokenizer import encoding_of_model
 from data.vocabulary import put_in_front_, read_encoding
 from scripts import evaluate, export_hf, sample
 from tests.support.checkpoints import run_in, run_on_disks
-from tests.support.faults import at_call, is_rank
+from tests.support.faults.disks import LACKS_INITIAL_MODEL
 from tests.support.launcher import CONFIG
 from tests.support.models import llama_2_tokenizer, save_llama, save_model
 from tests.support.samples import FILES
@@ -240,7 +240,7 @@ def test_tuned_model_has_the_datasets_boundaries_and_its_sources_ends(root, laun
 def test_node_that_lacks_the_source_saves_its_ends_and_decoding_settings(root, launcher, tmp_path):
     save_source(tmp_path / "source", "chat", repetition_penalty=1.5)
     options = (f"init_from={tmp_path}/source", f"data_dir={root}/base-data", "train.n_steps=3")
-    lacks_model = at_call(1, "run.initial_weights.load_first_weights_", "raise OSError", when=is_rank(1))
+    lacks_model = LACKS_INITIAL_MODEL.on_rank(1)
 
     disks = [tmp_path / "a", tmp_path / "b"]
     for run in run_on_disks(launcher, disks, *options, config=root / "tune.toml", first=lacks_model, code=0):

@@ -1,13 +1,17 @@
 """Runs on imitations of a mounted bucket, and URLs in place of paths. tests/system/test_mounts.py has real mounts."""
 
 import errno
+import json
 import os
+import shutil
 
 import pytest
 
-from tests.support.buckets import fail_once, hide_shared_directory, mount_without_cache
+from decent.run.job import Run
 from tests.support.checkpoints import SAVING, rewind, run_in, run_on_disks, steps_saved
-from tests.support.faults import as_source, on_rank, slow_forward
+from tests.support.faults.disks import fail_once, hide_shared_directory, mount_without_cache
+from tests.support.faults.speed import slow_forward
+from tests.support.injection import inject, replacing
 from tests.support.launcher import EVALUATION, assert_refused, timeless
 
 pytestmark = pytest.mark.extended
@@ -19,10 +23,10 @@ def logged_evaluations(run):
 
 @pytest.mark.parametrize("append_errno", [errno.EPERM, errno.ENOTSUP], ids=errno.errorcode.get)
 def test_run_saves_and_resumes_on_a_mount_without_a_cache(launcher, tmp_path, append_errno):
-    mount = as_source(mount_without_cache, append_errno)
+    mount = inject(mount_without_cache, append_errno)
     whole = launcher.run(*SAVING, first=mount, code=0)
     assert logged_evaluations(whole) == [5, 10, 12]
-    assert whole.log == whole.errors[0].splitlines()
+    assert whole.log == whole.stderr[0].splitlines()
 
     resumed = run_in(rewind(whole, tmp_path, to_step=5), launcher, *SAVING, first=mount)
     assert timeless(resumed) == timeless(launcher.compare_with(*SAVING))
@@ -30,7 +34,7 @@ def test_run_saves_and_resumes_on_a_mount_without_a_cache(launcher, tmp_path, ap
 
 
 def test_nodes_that_cannot_tell_that_they_share_a_directory_record_each_evaluation_once(launcher, tmp_path):
-    first = as_source(hide_shared_directory, 0) + slow_forward(sequence_s=0.005)
+    first = inject(hide_shared_directory, 0) + inject(slow_forward, sequence_s=0.005)
     keys = (*SAVING, "train.lr_schedule.name=constant")
     run_in(tmp_path, launcher, *keys, "train.n_steps=10", n=2, nodes=2, first=first, code=0)
     run = run_in(tmp_path, launcher, *keys, n=2, nodes=2, first=first)
@@ -41,18 +45,14 @@ def test_nodes_that_cannot_tell_that_they_share_a_directory_record_each_evaluati
 
 def append_own_lines():
     """Make rank 0 add a line to the log and to the metrics in every evaluation, as an edited train.py might."""
-    import json
 
-    from decent.run.job import Run
-
-    def save_if_best(run, step, *args, original=Run.save_if_best):
+    @replacing(Run, "save_if_best")
+    def save_if_best(original, run, step, *args):
         if run.world.rank == 0:
             for name in ("train.log", "metrics.jsonl"):
                 with open(run.directory / name, "a") as file:
                     print(json.dumps({"step": step, "own line": True}), file=file)
         return original(run, step, *args)
-
-    Run.save_if_best = save_if_best
 
 
 def count_own_lines(run):
@@ -60,12 +60,12 @@ def count_own_lines(run):
 
 
 def test_users_lines_stay_on_local_disks(launcher, tmp_path):
-    first, _ = run_on_disks(launcher, [tmp_path / "a", tmp_path / "b"], first=as_source(append_own_lines), code=0)
+    first, _ = run_on_disks(launcher, [tmp_path / "a", tmp_path / "b"], first=inject(append_own_lines), code=0)
     assert count_own_lines(first) == [3, 3]
 
 
 def test_nodes_that_find_their_shared_bucket_leave_the_records_to_the_first(launcher):
-    run = launcher.run(n=2, nodes=2, first=as_source(hide_shared_directory, 3) + as_source(append_own_lines), code=0)
+    run = launcher.run(n=2, nodes=2, first=inject(hide_shared_directory, 3) + inject(append_own_lines), code=0)
     assert logged_evaluations(run) == [5, 10, 12]
     assert count_own_lines(run) == [3, 3]
 
@@ -81,10 +81,10 @@ def test_nodes_that_find_their_shared_bucket_leave_the_records_to_the_first(laun
 )
 def test_passing_error_costs_no_file(launcher, rank, function, pattern, error_number):
     keys = ("log.eval_interval=12",)
-    run = launcher.run(*keys, n=2, first=on_rank(rank, as_source(fail_once, function, pattern, error_number)), code=0)
+    run = launcher.run(*keys, n=2, first=inject(fail_once, function, pattern, error_number).on_rank(rank), code=0)
 
-    assert "injected" in run.errors[rank]
-    assert "ERROR" not in run.errors[0]
+    assert "injected" in run.stderr[rank]
+    assert "ERROR" not in run.stderr[0]
     assert steps_saved(run.log_dir) == [12]
 
 
@@ -93,19 +93,19 @@ def test_passing_error_costs_no_file(launcher, rank, function, pattern, error_nu
 def test_url_is_refused_with_the_advice_to_mount_it(launcher, key, url):
     run = launcher.run(f"{key}={url}", n=2)
     assert_refused(run, url, "mount")
-    assert [name for name in os.listdir(run.log_dir.parent) if name.endswith(":")] == []
+    assert [name for name in os.listdir(run.cwd) if name.endswith(":")] == []
 
 
 def test_run_that_an_earlier_version_has_put_into_a_directory_named_s3_resumes(launcher):
     earlier = launcher.compare_with(*SAVING)
-    copy = f"import shutil; shutil.copytree({str(earlier.dir)!r}, 's3:/bucket/run')"
+    copy = inject(shutil.copytree, earlier.dir, "s3:/bucket/run")
     run = launcher.run(*SAVING, "log_dir=s3://bucket", first=copy, code=0)
-    assert "Resumed from" in run.errors[0]
+    assert "Resumed from" in run.stderr[0]
 
 
 @pytest.mark.parametrize("url", ["s3://other/runs", "s3://bucket/other"])
 def test_directory_named_s3_lets_no_other_url_pass(launcher, url):
-    run = launcher.run(f"log_dir={url}", first="import os; os.makedirs('s3:/bucket/runs/trial')")
+    run = launcher.run(f"log_dir={url}", first=inject(os.makedirs, "s3:/bucket/runs/trial"))
     assert_refused(run, url, "mount")
 
 

@@ -11,9 +11,10 @@ from decent.files.packages import project_version
 from decent.ranks.launch import Note, Notes
 from decent.run.code_version import Version, find_version
 from tests.support.checkpoints import run_in
-from tests.support.front_files import importing_from
+from tests.support.front_files import import_front_files_from
+from tests.support.injection import inject
 from tests.support.launcher import ROOT
-from tests.support.samples import FILES, write_corpus
+from tests.support.samples import FILES, write_sample_corpus
 
 CHANGED = "has changed since the checkpoint"
 
@@ -30,7 +31,7 @@ def test_resume_names_the_earlier_code_only_after_an_edit(launcher, tmp_path):
     (mine := tmp_path / "mine").mkdir()
     for name in ("train.py", "model.py", "config.py"):
         shutil.copy(ROOT / name, mine)
-    copies = {"train_py": mine / "train.py", "first": importing_from(mine), "code": 0}
+    copies = {"train_py": mine / "train.py", "first": inject(import_front_files_from, mine), "code": 0}
 
     run = run_in(tmp_path / "log", launcher, "train.n_steps=3", code=0)
     original = saved_code(run)
@@ -76,13 +77,13 @@ def test_launcher_does_not_change_the_code(launcher, tmp_path, command):
     ids=["without a record", "with one"],
 )
 def test_run_of_an_earlier_version_resumes(launcher, tmp_path, sample, earlier):
-    write_corpus(tmp_path / "data")
+    write_sample_corpus(tmp_path / "data")
     shutil.copytree(FILES / sample / "run", tmp_path / "log/run")
     (edited := tmp_path / "edited.py").write_text((ROOT / "train.py").read_text() + "# an edit\n")
     options = {"config": FILES / sample / "run/config.toml", "train_py": edited, "code": 0}
 
     run = run_in(tmp_path / "log", launcher, f"data_dir={tmp_path}/data", "train.n_steps=5", **options)
-    assert "Resumed from" in run.errors[0]
+    assert "Resumed from" in run.stderr[0]
     assert code_lines(run)[0].partition(CHANGED)[2] == earlier
 
 

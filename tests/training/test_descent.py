@@ -7,16 +7,20 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from decent import DecentDP
+from decent.errors import PeerError
 from decent.join.status import Status
 from decent.ranks.launch import Note, Notes
+from decent.ranks.signals import StopRequest
 from decent.run.directory import read_descent
 from decent.run.saved_run import read_saved_run
 from scripts.common import join_newcomer
 from scripts.common.join_settings import settings_of_first, shared_part
 from tests.support import samples
 from tests.support.checkpoints import assert_equal, rewind, run_in, steps_saved
-from tests.support.faults import as_source, at_call, send_signal
+from tests.support.faults.processes import raise_error, send_signal
 from tests.support.friends import KEYS_BY_SCORED_MODEL, SETTINGS, Friends
+from tests.support.injection import inject
 from tests.support.launcher import write_corpus
 
 pytestmark = [pytest.mark.extended, pytest.mark.linux]
@@ -37,7 +41,7 @@ def read_files(directory):
 def paused(launcher, tmp_path_factory):
     """Provide the disks a and b of a joined run that a signal has paused, and "new" of another first machine's."""
     directory = tmp_path_factory.mktemp("paused")
-    stop = at_call(2, "DecentDP.mix", send_signal(signal.SIGTERM))
+    stop = inject(send_signal, signal.SIGTERM).at_call(2, DecentDP, "mix")
     for machines in ("ab", ["new"]):
         Friends(launcher, directory).train(machines, until=50, first=stop, code=128 + signal.SIGTERM)
     return directory
@@ -85,7 +89,7 @@ def test_adoption_is_announced_on_all_machines_and_a_finished_run_is_not_adopted
     saved = read_saved_run(friends.directory / "b/ours")
 
     friends.train("ab", until=saved.step + 1)
-    for output in friends.run.errors:
+    for output in friends.run.stderr:
         assert f"no checkpoint of ours, so the run continues from step {saved.step} of the copy on" in output
     assert read_descent(friends.directory / "a/ours").run == saved.descent.run
 
@@ -116,7 +120,7 @@ def test_branch_is_another_run_although_it_has_the_name_of_its_source(friends):
 @pytest.mark.parametrize(("commit", "kept_steps"), [("c15d797", [12, 20]), ("4608fa1", [6, 12, 20])])
 def test_stored_disks_of_a_joined_run_resume_as_the_same_run(launcher, tmp_path, commit, kept_steps):
     shutil.copytree(samples.FILES / commit, tmp_path, dirs_exist_ok=True)
-    samples.write_corpus(tmp_path / "data")
+    samples.write_sample_corpus(tmp_path / "data")
     stored = read_descent(tmp_path / "b/ours")
     assert stored.run
     assert stored.is_joined
@@ -149,10 +153,10 @@ def test_finished_run_that_trains_on_keeps_its_model_and_names_a_new_run(launche
     assert (tmp_path / "run/best_model-step-12.pth").read_bytes() == model
     assert torch.load(tmp_path / "run/best_model.pth")["step"] > 12
 
-    [warning] = [line for line in longer.errors[0].splitlines() if "had finished" in line]
+    [warning] = [line for line in longer.stderr[0].splitlines() if "had finished" in line]
     before = read_files(tmp_path / "run")
     advised = run_in(tmp_path, launcher, "train.n_steps=20", warning.split()[-1], config=saved_config, code=0)
-    assert "Resumed" not in advised.errors[0]
+    assert "Resumed" not in advised.stderr[0]
     assert read_files(tmp_path / "run").keys() == before.keys()
 
 
@@ -167,7 +171,7 @@ def test_run_that_has_stopped_early_counts_as_finished(launcher, tmp_path):
 
 def test_unfinished_run_resumes_without_a_copy_of_its_model(friends):
     friends.train("ab", until=9)
-    assert "had finished" not in friends.run.errors[0]
+    assert "had finished" not in friends.run.stderr[0]
 
 
 # --- The start of a decay ---
@@ -175,16 +179,11 @@ def test_unfinished_run_resumes_without_a_copy_of_its_model(friends):
 COOL_DOWN = ("train.lr_schedule.name=wsd", "log.checkpoint_interval=2", "log.keep_checkpoints=1")
 
 
-def lose_peer():
-    from decent.errors import PeerError
-
-    raise PeerError("rank 0 was lost")
-
-
 @pytest.mark.parametrize("method", KEYS_BY_SCORED_MODEL.values(), ids=["gossip", "streaming"])
 def test_first_machine_can_go_back_to_a_decay_that_began_at_a_friends_emergency_checkpoint(launcher, tmp_path, method):
     friends = Friends(launcher, tmp_path, *method)
-    friends.train("b", until=50, first=at_call(4, "ranks.signals.StopRequest.agreed", as_source(lose_peer)), code=1)
+    lose_peer = inject(raise_error, PeerError("rank 0 was lost"))
+    friends.train("b", until=50, first=lose_peer.at_call(4, StopRequest, "agreed"), code=1)
     [start] = list_names(tmp_path / "b/ours")
     [step] = steps_saved(tmp_path / "b")
     assert start.endswith("-left")

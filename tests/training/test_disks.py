@@ -11,9 +11,11 @@ import pytest
 import torch
 
 from config import BACKENDS
+from decent import allreduce_dp
 from tests.support.checkpoints import assert_equal, assert_means, rewind, run_on_disks, saved_states, steps_saved
-from tests.support.faults import record_pid, recorded_pids
+from tests.support.faults.processes import record_pid, recorded_pids
 from tests.support.fork_server import START_TIMEOUT_S
+from tests.support.injection import inject
 from tests.support.launcher import STILL, Run, timeless, wait_until
 from tests.support.long_form import IS_LONG
 
@@ -36,6 +38,11 @@ CASES = {  # A new backend is included automatically.
 }
 
 
+def use_small_buckets():
+    """Make the gradients fill several buckets."""
+    allreduce_dp.BUCKET_MB["gloo"] = 0.01
+
+
 @pytest.mark.parametrize("case", CASES)
 def test_resumed_run_is_bitwise_identical(launcher, tmp_path, case):
     """A run that is killed while both disks write the checkpoint of step 10 resumes from step 5.
@@ -45,14 +52,12 @@ def test_resumed_run_is_bitwise_identical(launcher, tmp_path, case):
     tests/multirank/test_resumed_exchange.py covers other topologies and dtypes.
     """
     changes = ("train.global_batch_size=12", "train.n_steps=14", "train.optim.accum_steps=3", *CASES[case])
-    # Make the gradients fill several buckets.
-    small_buckets = "import decent\ndecent.allreduce_dp.BUCKET_MB['gloo'] = 0.01"
     nodes_per_disk = 2 if case == "islands" else 1
 
     def run(*disks):
         log_dirs = [disk for disk in disks for _ in range(nodes_per_disk)]
         overrides = (*changes, "model.dropout=0.1", "log.eval_interval=4")
-        return run_on_disks(launcher, log_dirs, *overrides, n=4, first=small_buckets)[::nodes_per_disk]
+        return run_on_disks(launcher, log_dirs, *overrides, n=4, first=inject(use_small_buckets))[::nodes_per_disk]
 
     uninterrupted = run(tmp_path / "a", tmp_path / "b")
     metrics = timeless(uninterrupted[0])
@@ -76,7 +81,7 @@ def test_index_on_one_disk_serves_all_nodes(launcher, two_nodes, tmp_path):
     a, b = (rewind(run, tmp_path / run.log_dir.name) for run in two_nodes)
     (b / "run/checkpoint/step-000000012/index.json").unlink()
     resumed = run_on_disks(launcher, [a, b], code=0)
-    assert "from the mean" not in resumed[0].errors[0]
+    assert "from the mean" not in resumed[0].stderr[0]
     assert steps_saved(b) == [5, 10, 12]
 
 
@@ -85,7 +90,7 @@ def test_node_with_an_empty_disk_loses_no_steps(launcher, two_nodes, tmp_path):
     surviving_disk = rewind(two_nodes[1], tmp_path / "b")
     before = saved_states(Run([], [], surviving_disk))
     new, old = run_on_disks(launcher, [tmp_path / "new", surviving_disk], "train.n_steps=13", *STILL, code=0)
-    assert "from the mean" in new.errors[0]
+    assert "from the mean" in new.stderr[0]
     assert [metrics["step"] for metrics in new.metrics] == [5, 10, 12, 13]
     assert new.metrics == old.metrics[:3] + new.metrics[3:]
     for run in (new, old):
@@ -104,7 +109,7 @@ def test_two_runs_of_one_name_are_refused(launcher, tmp_path):
     disks = [tmp_path / "a", tmp_path / "b"]
     for disk in disks:
         run_on_disks(launcher, [disk], "train.n_steps=5", code=0)
-    assert "different runs" in run_on_disks(launcher, disks, code=2)[0].errors[0]
+    assert "different runs" in run_on_disks(launcher, disks, code=2)[0].stderr[0]
 
 
 @pytest.mark.parametrize(
@@ -117,7 +122,7 @@ def test_two_runs_of_one_name_are_refused(launcher, tmp_path):
 def test_invalid_input_is_reported_on_the_node_that_has_it(launcher, tmp_path, setting, parts):
     """That node's terminal does not show the output of rank 0."""
     run = run_on_disks(launcher, [tmp_path / "a", tmp_path / "b"], last_rank=(setting,), code=2)[0]
-    assert all(part in errors for part in parts for errors in run.errors)
+    assert all(part in stderr for part in parts for stderr in run.stderr)
 
 
 KILL_CASES = {  # disks, workers on each
@@ -159,7 +164,7 @@ def test_run_killed_at_random_times_is_bitwise_identical(launcher, tmp_path, cas
     def train_and_kill(*, after_step, delay_s):
         pid_dir = launcher.place()
         with ThreadPoolExecutor(1) as thread:
-            running = thread.submit(train, killed, 10**6, first=record_pid(pid_dir), code=-signal.SIGKILL)
+            running = thread.submit(train, killed, 10**6, first=inject(record_pid, pid_dir), code=-signal.SIGKILL)
             wait_until(lambda: len(recorded_pids(pid_dir)) == n_workers, timeout_s=START_TIMEOUT_S)
             wait_until(lambda: latest_step() >= after_step or running.done())
             time.sleep(delay_s)

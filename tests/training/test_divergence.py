@@ -1,20 +1,27 @@
 """Runs that diverge: which checkpoints stay, what the log says, and that its advice keeps the work."""
 
+import itertools
+import os
 import re
 import shlex
 import shutil
+import time
 
 import pytest
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
 from decent.join.attempt import Attempt
 from decent.ranks.launch import Notes
-from tests.support.ailments import on_ranks, spoil_gradients
+from decent.run.loop import Loop
+from model import GPT
 from tests.support.checkpoints import assert_equal, rewind, run_in, saved_states, steps_saved
-from tests.support.faults import as_source
+from tests.support.faults.losses import spoil_gradients
+from tests.support.faults.startup import diverge_on_demand
 from tests.support.friends import Friends
+from tests.support.injection import arm, inject, replacing
+from tests.support.join_commands import Commands, Machine, stopping
 from tests.support.launcher import STILL
-from tests.support.machines import Commands, Machine, stopping
-from tests.support.samples import FILES, write_corpus
+from tests.support.samples import FILES, write_sample_corpus
 
 pytestmark = pytest.mark.extended
 
@@ -37,17 +44,18 @@ def resumed_step(screen):
 
 def scale_weights(factors):
     """Multiply the weights by a factor after some steps, which this process counts."""
-    import itertools
-
-    from torch.optim.optimizer import register_optimizer_step_post_hook
-
+    strikes = {step: arm(f"reached step {step}") for step in factors}
     steps = itertools.count(1)
 
     def after_step(optimizer, *_):
-        factor = float(factors.get(next(steps), 1))
+        step = next(steps)
+        if step not in factors:
+            return
+
+        strikes[step]()
         for group in optimizer.param_groups:
             for p in group["params"]:
-                p.data.mul_(factor)
+                p.data.mul_(float(factors[step]))
 
     register_optimizer_step_post_hook(after_step)
 
@@ -65,34 +73,39 @@ def test_advice_after_a_nan_continues_from_the_newest_sound_checkpoint(
     if is_fine_tuning:
         keys.append(f"init_from={launcher.compare_with().dir}")
     place = tmp_path / "my logs"
-    failed = run_in(place, launcher, *keys, first=as_source(scale_weights, factors), code=1)
+    failed = run_in(place, launcher, *keys, first=inject(scale_weights, factors), code=1)
 
-    [overrides] = advised_overrides(failed.errors[0])
-    assert resumed_step(run_in(place, launcher, *keys, *overrides, code=0).errors[0]) == sound_step
+    [overrides] = advised_overrides(failed.stderr[0])
+    assert resumed_step(run_in(place, launcher, *keys, *overrides, code=0).stderr[0]) == sound_step
+
+
+def slow_disk():
+    @replacing(os, "fsync")
+    def fsync(*_):
+        time.sleep(0.2)
 
 
 def test_advice_waits_for_a_checkpoint_that_is_being_written(launcher):
-    slow_disk = "import os, time; os.fsync = lambda fd: time.sleep(0.2)\n"
-    failed = launcher.run(first=slow_disk + as_source(scale_weights, {7: "nan"}), n=2, code=1)
-    assert "checkpoint/step-000000005 " in failed.errors[0].splitlines()[-1]
+    failed = launcher.run(first=inject(slow_disk) + inject(scale_weights, {7: "nan"}), n=2, code=1)
+    assert "checkpoint/step-000000005 " in failed.stderr[0].splitlines()[-1]
 
 
 def test_branch_that_fails_before_its_first_checkpoint_goes_back_to_its_source(launcher):
     source = launcher.compare_with().dir
-    failed = launcher.run(f"checkpoint={source}", "train.n_steps=20", first=as_source(scale_weights, {1: "nan"}))
-    [overrides] = advised_overrides(failed.errors[0])
+    failed = launcher.run(f"checkpoint={source}", "train.n_steps=20", first=inject(scale_weights, {1: "nan"}))
+    [overrides] = advised_overrides(failed.stderr[0])
     assert f"checkpoint={source}/checkpoint/step-000000012" in overrides
 
 
 @pytest.mark.parametrize("backend", ["decentdp", "pytorchddp"])
 def test_float16_run_that_skips_all_updates_fails_and_leads_back(launcher, tmp_path, backend):
     keys = ("train.amp=float16", f"train.backend={backend}", "train.n_steps=90", "log.eval_interval=20")
-    nans = on_ranks([1], spoil_gradients, steps=range(25, 99))
+    nans = inject(spoil_gradients, steps=range(25, 99)).on_rank(1)
     failed = run_in(tmp_path, launcher, *keys, "log.keep_checkpoints=9", n=2, first=nans, code=1)
-    assert "at every loss scale up to step 50" in failed.errors[0].splitlines()[-1]
+    assert "at every loss scale up to step 50" in failed.stderr[0].splitlines()[-1]
 
-    [overrides] = advised_overrides(failed.errors[0])
-    assert resumed_step(run_in(tmp_path, launcher, *keys, *overrides, "train.n_steps=21", n=2, code=0).errors[0]) == 20
+    [overrides] = advised_overrides(failed.stderr[0])
+    assert resumed_step(run_in(tmp_path, launcher, *keys, *overrides, "train.n_steps=21", n=2, code=0).stderr[0]) == 20
 
 
 BURSTS = [step for first in range(22, 200, 10) for step in range(first, first + 4)]  # Each divides the scale by 16.
@@ -102,12 +115,12 @@ BURSTS = [step for first in range(22, 200, 10) for step in range(first, first + 
 @pytest.mark.parametrize("is_interrupted", [False, True], ids=["one process", "resumed"])
 def test_checkpoints_of_a_collapsing_scale_are_not_advised_and_displace_none(launcher, tmp_path, steps, is_interrupted):
     keys = ("train.amp=float16", "train.n_steps=200", "log.eval_interval=200", "log.checkpoint_interval=5")
-    nans = on_ranks([0], spoil_gradients, steps=steps)
+    nans = inject(spoil_gradients, steps=steps).on_rank(0)
     if is_interrupted:
         run_in(tmp_path, launcher, *keys, "train.n_steps=35", first=nans, code=0)
 
     failed = run_in(tmp_path, launcher, *keys, first=nans, code=1)
-    assert f"checkpoint={failed.dir}/checkpoint/step-000000020" in advised_overrides(failed.errors[0])[-1]
+    assert f"checkpoint={failed.dir}/checkpoint/step-000000020" in advised_overrides(failed.stderr[0])[-1]
 
 
 @pytest.mark.parametrize(
@@ -119,23 +132,23 @@ def test_run_that_settles_at_a_low_scale_keeps_its_sound_checkpoints(
     launcher, tmp_path, overflows, last_sound_step, is_interrupted
 ):
     keys = ("train.amp=float16", "train.n_steps=300", "log.eval_interval=300", "log.checkpoint_interval=10")
-    nans = on_ranks([0], spoil_gradients, steps=[*overflows, *range(last_sound_step + 5, 300)])
+    nans = inject(spoil_gradients, steps=[*overflows, *range(last_sound_step + 5, 300)]).on_rank(0)
     if is_interrupted:
         run_in(tmp_path, launcher, *keys, "train.n_steps=50", first=nans, code=0)
 
     failed = run_in(tmp_path, launcher, *keys, first=nans, code=1)
-    assert f"checkpoint={failed.dir}/checkpoint/step-{last_sound_step:09d}" in advised_overrides(failed.errors[0])[-1]
+    assert f"checkpoint={failed.dir}/checkpoint/step-{last_sound_step:09d}" in advised_overrides(failed.stderr[0])[-1]
 
 
 def test_float16_run_fails_although_its_gradients_recover_at_a_scale_below_one(launcher):
     keys = ("train.amp=float16", "train.n_steps=60", "log.eval_interval=60")
-    failed = launcher.run(*keys, first=on_ranks([0], spoil_gradients, steps=range(11, 29)), code=1)
-    assert "loss scale" in failed.errors[0].splitlines()[-1]
+    failed = launcher.run(*keys, first=inject(spoil_gradients, steps=range(11, 29)).on_rank(0), code=1)
+    assert "loss scale" in failed.stderr[0].splitlines()[-1]
 
 
 def test_float16_run_that_skips_all_updates_goes_on_if_it_must(launcher):
     keys = ("train.amp=float16", "train.stop_on_nan=false", "train.n_steps=50", "log.eval_interval=50")
-    launcher.run(*keys, first=on_ranks([0], spoil_gradients, steps=range(99)), code=0)
+    launcher.run(*keys, first=inject(spoil_gradients, steps=range(99)).on_rank(0), code=0)
 
 
 @pytest.mark.linux
@@ -146,7 +159,7 @@ def test_float16_run_that_skips_all_updates_goes_on_if_it_must(launcher):
 )
 def test_divergence_under_join_is_not_tried_again(launcher, tmp_path, keys, machines, is_final):
     friends = Friends(launcher, tmp_path, "model.n_embd=16", *keys)
-    nans = on_ranks([0, 1], spoil_gradients, steps=range(3, 99))
+    nans = inject(spoil_gradients, steps=range(3, 99))
     friends.train(machines, until=30, first=nans, code=1)
     for machine in machines:
         assert Attempt(Notes(tmp_path / machine / "notes")).outcome.final_exit_code == is_final
@@ -155,26 +168,17 @@ def test_divergence_under_join_is_not_tried_again(launcher, tmp_path, keys, mach
 @pytest.mark.linux
 def test_divergence_under_join_goes_on_if_it_must(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, "model.n_embd=16", "train.stop_on_nan=false")
-    friends.train("ab", until=30, first=on_ranks([0, 1], spoil_gradients, steps=range(3, 99)), code=0)
+    friends.train("ab", until=30, first=inject(spoil_gradients, steps=range(3, 99)), code=0)
 
 
 @pytest.mark.linux
 def test_advice_under_join_goes_back_before_the_first_skipped_update(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, "model.n_embd=16", "log.checkpoint_interval=4")
-    friends.train("ab", until=20, first=on_ranks([0, 1], spoil_gradients, steps=range(11, 99)), code=1)
+    friends.train("ab", until=20, first=inject(spoil_gradients, steps=range(11, 99)), code=1)
 
-    [overrides] = advised_overrides(friends.run.errors[0])
+    [overrides] = advised_overrides(friends.run.stderr[0])
     started = friends.train("ab", *overrides, until=20, last_rank=("checkpoint=None",))
     assert [rank.step for rank in started] == [8, 8]
-
-
-NAN_FROM_STEP_13 = """
-def after_step(optimizer, *_, original=after_step):
-    original()
-    p = optimizer.param_groups[0]["params"][0]
-    if optimizer.state[p]["step"] >= 13 and not os.path.exists("cured"):
-        p.data.fill_(float("nan"))
-"""
 
 
 @pytest.mark.slow
@@ -183,13 +187,13 @@ def test_command_join_follows_its_advice_after_a_nan(launcher, tmp_path):
     lead = f"{commands.lead} log.checkpoint_interval=5"
 
     with stopping(Machine(launcher, tmp_path / "first"), Machine(launcher, tmp_path / "friend")) as (first, friend):
-        with open(first.directory / "sitecustomize.py", "a") as file:
-            file.write(NAN_FROM_STEP_13)
+        first.call_at_startup(inject(diverge_on_demand, from_step=13))
+        (first.directory / "diverge").touch()
         first.start(lead)
         assert first.exit_code() == 1
         assert first.starts == [1]
 
-        (first.directory / "cured").touch()
+        (first.directory / "diverge").unlink()
         overrides = advised_overrides(first.output)[-1]
         first.start(f"{lead} {shlex.join(overrides)}")
         friend.start(commands.follow)
@@ -199,20 +203,11 @@ def test_command_join_follows_its_advice_after_a_nan(launcher, tmp_path):
     assert friend.steps[0] > 10
 
 
-NAN_ON_DEMAND = """
-def after_step(optimizer, *_, original=after_step):
-    original()
-    if os.path.exists("diverge"):
-        optimizer.param_groups[0]["params"][0].data.fill_(float("nan"))
-"""
-
-
 @pytest.mark.slow
 def test_divergence_ends_the_commands_of_all_machines_at_once(launcher, tmp_path):
     commands = Commands(launcher)
     with stopping(Machine(launcher, tmp_path / "first"), Machine(launcher, tmp_path / "friend")) as (first, friend):
-        with open(first.directory / "sitecustomize.py", "a") as file:
-            file.write(NAN_ON_DEMAND)
+        first.call_at_startup(inject(diverge_on_demand))
         first.start(commands.lead)
         friend.start(commands.follow)
         friend.wait_for_training(2)
@@ -231,46 +226,46 @@ PLATEAU = ("train.n_steps=160", "log.checkpoint_interval=10", "train.global_batc
 
 def drift(per_step, offset=0.0):
     """Add an offset to all losses, which grows from step 100 on."""
-    import model
-    from decent.run.loop import Loop
-
+    strike = arm("changed a loss")
     loops = []
 
-    def remember(loop, *args, original=Loop.__init__):
+    @replacing(Loop, "__init__")
+    def remember(original, loop, *args):
         original(loop, *args)
         loops.append(loop)
 
-    def forward(self, *args, original=model.GPT.forward, **options):
-        logits, loss = original(self, *args, **options)
+    @replacing(GPT, "forward")
+    def forward(original, *args, **options):
+        logits, loss = original(*args, **options)
         step = loops[0].step if loops else 0
-        return logits, loss + offset + per_step * max(0, step - 100)
+        rise = offset + per_step * max(0, step - 100)
+        if rise:
+            strike()
+        return logits, loss + rise
 
-    Loop.__init__ = remember
-    model.GPT.forward = forward
 
-
-DRIFT = as_source(drift, 0.004)
+DRIFT = inject(drift, 0.004)
 
 
 @pytest.mark.parametrize("keys", [(), ("train.patience=18", "train.lr_schedule.name=wsd", "train.n_steps=999")])
 def test_slow_rise_is_reported_once_and_all_advice_leads_back(launcher, tmp_path, keys):
-    screen = run_in(tmp_path, launcher, *PLATEAU, *keys, first=DRIFT, code=0).errors[0]
+    screen = run_in(tmp_path, launcher, *PLATEAU, *keys, first=DRIFT, code=0).stderr[0]
     assert screen.count(RISE) == 1
     assert "overfit" not in screen
     assert 100 <= steps_saved(tmp_path)[0] <= 110
 
-    idle = run_in(tmp_path, launcher, *PLATEAU, *keys, code=0).errors[0]
+    idle = run_in(tmp_path, launcher, *PLATEAU, *keys, code=0).stderr[0]
     commands = advised_overrides(screen + idle)
     assert len(commands) == 2
     for overrides in commands:
-        branch = run_in(tmp_path, launcher, *PLATEAU, *keys, *overrides, "train.n_steps=130", code=0).errors[0]
+        branch = run_in(tmp_path, launcher, *PLATEAU, *keys, *overrides, "train.n_steps=130", code=0).stderr[0]
         assert 100 <= resumed_step(branch) <= 120
         assert RISE not in branch
 
 
 def test_way_back_is_the_last_sound_evaluation_and_not_a_later_checkpoint(launcher):
     keys = ("log.eval_interval=20", "log.checkpoint_interval=5", "log.keep_checkpoints=99", "train.n_steps=180")
-    screen = launcher.run(*PLATEAU, *keys, first=as_source(drift, 0.01), code=0).errors[0]
+    screen = launcher.run(*PLATEAU, *keys, first=inject(drift, 0.01), code=0).stderr[0]
     assert re.findall(r"before the rise are kept.*step-0*(\d+)", screen) == ["100"]
 
 
@@ -280,7 +275,7 @@ def test_resume_neither_forgets_nor_repeats_a_slow_rise(launcher, tmp_path):
 
     for step, n_warnings in ((120, 1), (150, 0)):
         resumed = run_in(rewind(whole, tmp_path / str(step), to_step=step), launcher, *keys, first=DRIFT, code=0)
-        assert resumed.errors[0].count(RISE) == n_warnings
+        assert resumed.stderr[0].count(RISE) == n_warnings
         assert_equal(saved_states(resumed), saved_states(whole))
 
 
@@ -291,32 +286,30 @@ def test_higher_losses_after_a_change_raise_no_alarm(launcher, tmp_path, change)
     (other := tmp_path / "other").mkdir()
     for name in ("train.bin", "val.bin"):
         (other / name).write_bytes((launcher.corpus / name).read_bytes()[20:])
-    jump = as_source(drift, 0, 0.3)
+    jump = inject(drift, 0, 0.3)
 
     keys = (*PLATEAU, "train.lr_schedule.name=constant")
     run_in(tmp_path / "log", launcher, *keys, "train.n_steps=100", code=0)
     run = run_in(tmp_path / "log", launcher, *keys, change.format(other=other), first=jump, code=0)
 
     assert run.metrics[-1]["val_loss"] > min(metrics["val_loss"] for metrics in run.metrics) + 0.1
-    assert RISE not in run.errors[0]
-    assert "overfit" not in run.errors[0]
+    assert RISE not in run.stderr[0]
+    assert "overfit" not in run.stderr[0]
     assert steps_saved(tmp_path / "log") == [150, 160]
 
 
 def test_rise_during_the_warmup_of_a_fine_tuning_raises_no_alarm(launcher):
     keys = (f"init_from={launcher.compare_with().dir}", "train.lr_schedule.warmup_steps=150")
     run = launcher.run(*PLATEAU, *keys, first=DRIFT, code=0)
-    assert RISE not in run.errors[0]
+    assert RISE not in run.stderr[0]
     assert steps_saved(run.log_dir) == [150, 160]
 
 
 def test_stored_run_continues_its_watch(launcher, tmp_path):
-    write_corpus(tmp_path / "data")
+    write_sample_corpus(tmp_path / "data")
     run_dir = shutil.copytree(FILES / "6c58ce2c/run", tmp_path / "log/run")
     keys = (f"data_dir={tmp_path}/data", "train.n_steps=63", "log.eval_interval=1", *STILL)
 
-    run = run_in(
-        tmp_path / "log", launcher, *keys, config=run_dir / "config.toml", first=as_source(drift, 0, 0.2), code=0
-    )
-    assert RISE in run.errors[0]
-    assert "Precision: float16" in run.errors[0]
+    run = run_in(tmp_path / "log", launcher, *keys, config=run_dir / "config.toml", first=inject(drift, 0, 0.2), code=0)
+    assert RISE in run.stderr[0]
+    assert "Precision: float16" in run.stderr[0]

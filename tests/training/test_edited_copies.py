@@ -6,12 +6,15 @@ import shutil
 import pytest
 import torch
 
+from decent import DecentDP
+from decent.run.checkpoint.optimizer_state import OptimizerState
 from tests.support.checkpoints import SAVING, assert_equal, assert_means, rewind, run_in, saved_states
-from tests.support.faults import CRASH, at_call, is_rank
+from tests.support.faults.processes import CRASH
 from tests.support.friends import KEYS_BY_SCORED_MODEL, Friends
 from tests.support.front_files import copy_front_files, register
+from tests.support.injection import inject, replacing
 from tests.support.launcher import STILL, timeless
-from tests.support.samples import FILES, write_corpus
+from tests.support.samples import FILES, write_sample_corpus
 
 pytestmark = pytest.mark.extended
 
@@ -65,7 +68,7 @@ def without_first_block(states):
 
 
 def lines_with(run, text):
-    return [line for line in run.errors[0].splitlines() if text in line]
+    return [line for line in run.stderr[0].splitlines() if text in line]
 
 
 @pytest.mark.parametrize("backend", ["pytorchddp", "decentdp"])
@@ -149,7 +152,7 @@ def test_removed_parameter_is_refused_on_all_ranks(launcher, tmp_path):
     run_in(tmp_path / "log", launcher, "train.n_steps=3", n=2, code=0, **grown.options)
 
     run = run_in(tmp_path / "log", launcher, n=2, code=2)
-    assert "gain" in run.errors[0].splitlines()[-1]
+    assert "gain" in run.stderr[0].splitlines()[-1]
 
 
 def test_new_stateful_entry_starts_fresh_and_the_log_says_so(launcher, tmp_path):
@@ -163,7 +166,7 @@ def test_new_stateful_entry_starts_fresh_and_the_log_says_so(launcher, tmp_path)
 
 
 def test_emergency_checkpoint_has_the_names(launcher, tmp_path):
-    crash = at_call(9, "DecentDP.mix", CRASH, when=is_rank(1))
+    crash = CRASH.at_call(9, DecentDP, "mix").on_rank(1)
     run_in(tmp_path / "log", launcher, "model.n_layers=2", n=2, first=crash)
     (emergency,) = tmp_path.glob("log/run/checkpoint/*-left")
 
@@ -196,7 +199,7 @@ def test_handover_keeps_the_state_by_name(launcher, tmp_path, keys):
     ids=["shipped", "state in the groups"],
 )
 def test_run_of_57d9c1e0_continues_as_it_would_have(launcher, tmp_path, case, n, edits):
-    write_corpus(tmp_path / "data")
+    write_sample_corpus(tmp_path / "data")
     sample = shutil.copytree(FILES / "57d9c1e0" / case, tmp_path / "log/run")
     expected = json.loads((sample / "metrics.jsonl").read_text().splitlines()[-1])
 
@@ -207,7 +210,7 @@ def test_run_of_57d9c1e0_continues_as_it_would_have(launcher, tmp_path, case, n,
 
 
 def test_checkpoint_of_57d9c1e0_gives_its_state_by_name(launcher, tmp_path):
-    write_corpus(tmp_path / "data")
+    write_sample_corpus(tmp_path / "data")
     sample = FILES / "57d9c1e0/run"
     overrides = (f"data_dir={tmp_path}/data", f"checkpoint={sample}")
 
@@ -219,27 +222,29 @@ def test_checkpoint_of_57d9c1e0_gives_its_state_by_name(launcher, tmp_path):
 
 
 def test_checkpoint_without_names_is_refused_for_other_groups(launcher, tmp_path):
-    write_corpus(tmp_path / "data")
+    write_sample_corpus(tmp_path / "data")
     sample = shutil.copytree(FILES / "b7a09e4f/run", tmp_path / "log/run")
     frozen = Copy(tmp_path / "frozen", FREEZE)
 
     options = {"config": sample / "config.toml", **frozen.options}
     run = run_in(tmp_path / "log", launcher, f"data_dir={tmp_path}/data", n=2, code=2, **options)
-    assert "init_from" in run.errors[0].splitlines()[-1]
-    assert "Traceback" not in "".join(run.errors)
+    assert "init_from" in run.stderr[0].splitlines()[-1]
+    assert "Traceback" not in "".join(run.stderr)
+
+
+def save_optimizer_without_names():
+    @replacing(OptimizerState, "state_dict")
+    def state_dict(_original, state):
+        return state._optimizer.state_dict()
 
 
 @pytest.mark.linux
 def test_refusal_in_a_handover_also_ends_the_newcomer(launcher, tmp_path):
-    forget_names = """
-from decent.run.checkpoint.optimizer_state import OptimizerState
-OptimizerState.state_dict = lambda self: self._optimizer.state_dict()
-"""
     friends = Friends(launcher, tmp_path, "model.n_embd=16")
-    friends.train("a", until=3, first=forget_names)
+    friends.train("a", until=3, first=inject(save_optimizer_without_names))
 
     friends.train("ab", until=6, code=2, **Copy(tmp_path / "frozen", FREEZE).options)
-    assert all("init_from" in errors.splitlines()[-1] for errors in friends.run.errors)
+    assert all("init_from" in stderr.splitlines()[-1] for stderr in friends.run.stderr)
 
 
 @pytest.mark.parametrize("source", ["best_model.pth", "checkpoint"])

@@ -191,6 +191,7 @@ def release(launcher, tmp_path_factory):
     root = tmp_path_factory.mktemp("release")
     archive = subprocess.check_output(["git", "archive", commit], cwd=ROOT)
     subprocess.run(["tar", "-x"], input=archive, cwd=root, check=True)
+    shutil.copytree(ROOT / "tests/support", root / "tests/support", dirs_exist_ok=True)  # Its workers run our helpers.
 
     server = ForkServer(root)
     yield Release(root, Launcher(tmp_path_factory.mktemp("first-halves"), server))
@@ -216,10 +217,10 @@ def test_edited_program_resumes_to_the_end_of_its_undisturbed_run(launcher, rele
     is_refused = release.version < program.refused_before
     resumed = run_in(place, launcher, *keys, *program.later_keys.split(), n=n, code=2 if is_refused else 0, **options)
     if is_refused:
-        assert "init_from" in resumed.errors[0].splitlines()[-1]
+        assert "init_from" in resumed.stderr[0].splitlines()[-1]
         return
 
-    assert f"step-{STOP_STEP:09d}: step {STOP_STEP}" in resumed.errors[0]
+    assert f"step-{STOP_STEP:09d}: step {STOP_STEP}" in resumed.stderr[0]
     if release.version < program.exact_since:
         assert resumed.metrics[-1]["val_loss"] < first.metrics[0]["val_loss"]
         return

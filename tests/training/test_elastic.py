@@ -16,7 +16,8 @@ from decent import World
 from decent.run.checkpoint.manager import GOSSIP_LAG_STEPS
 from decent.run.start import resolve_topology
 from scripts.lab.network import build_lab
-from tests.support.faults import pace_steps
+from tests.support.faults.startup import pace_steps
+from tests.support.injection import inject, inject_at_startup
 from tests.support.launcher import finish, wait_until
 from tests.support.long_form import IS_LONG
 from tests.support.run_dirs import WORLD, make_config
@@ -36,7 +37,7 @@ def test_torchrun_does_not_restart_after_invalid_input(launcher, tmp_path):
     options = ("--standalone", "--nproc_per_node=2", "--max-restarts=50")
     run = finish(tmp_path, launcher.start(tmp_path, "train.nsteps=3", torchrun=options))
     assert run.codes != [0]
-    assert run.errors[0].count("train.nsteps") == 1
+    assert run.stderr[0].count("train.nsteps") == 1
 
 
 def test_local_rank_argument_is_accepted(launcher):
@@ -93,7 +94,8 @@ class Nodes:
         endless += " log.checkpoint_interval=1000000 train.topology=None"
         train = launcher.arguments(None, (*endless.split(), override))
         self.command = [sys.executable, "-m", "torch.distributed.run", *options.split(), *train]
-        env = SEPARATE_STORE | pace_steps(self.place, step_s=0.05) | {"PYTHONUNBUFFERED": "1"}
+        paced = inject_at_startup(self.place, inject(pace_steps, self.place, step_s=0.05))
+        env = SEPARATE_STORE | paced | {"PYTHONUNBUFFERED": "1"}
         self.env = launcher.environment(self.place, env)
         self.processes = []
 

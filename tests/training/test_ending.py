@@ -5,8 +5,11 @@ import signal
 import numpy as np
 import pytest
 
+from decent import DecentDP
 from tests.support.checkpoints import rewind, run_in, steps_saved
-from tests.support.faults import at_call, fill_disk, send_signal
+from tests.support.faults.disks import fill_disk
+from tests.support.faults.processes import raise_error, send_signal
+from tests.support.injection import inject
 from tests.support.launcher import timeless, write_corpus
 
 LONG = ("train.n_steps=40", "log.eval_interval=2", "log.keep_checkpoints=99")
@@ -38,21 +41,21 @@ def test_finished_run_ends_with_its_best_model_and_a_command(launcher):
 
 
 def test_run_that_stops_before_an_evaluation_points_to_its_checkpoint(launcher):
-    first = at_call(2, "DecentDP.mix", send_signal(signal.SIGTERM))
+    first = inject(send_signal, signal.SIGTERM).at_call(2, DecentDP, "mix")
     run = launcher.run("log.eval_interval=1000", first=first, code=143)
     assert any(line.startswith("Stopping on request") for line in messages(run)[-4:])
     assert run.log[-1].endswith(f"sample log/{run.dir.name}/checkpoint")
 
 
 def test_failed_run_names_its_best_model_and_then_the_cause(launcher):
-    run = launcher.run(first=at_call(8, "DecentDP.mix", "raise RuntimeError('broken')"), code=1)
+    run = launcher.run(first=inject(raise_error, RuntimeError("broken")).at_call(8, DecentDP, "mix"), code=1)
     failed, best, _, cause = messages(run)[-4:]
     assert (failed, cause) == ("The run has failed after step 7", "broken")
     assert "after step 5" in best
 
 
 def test_run_whose_last_step_is_not_saved_ends_with_the_reason(launcher):
-    run = launcher.run(first=at_call(11, "DecentDP.mix", fill_disk(max_file_bytes=60_000)), code=1)
+    run = launcher.run(first=inject(fill_disk, max_file_bytes=60_000).at_call(11, DecentDP, "mix"), code=1)
     assert "The last step was not saved" in run.log[-1]
     assert "File too large" in run.log[-1]
 

@@ -3,13 +3,14 @@
 import subprocess
 import sys
 
+import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 
-from tests.support.faults import as_source
+from tests.support.injection import inject
 from tests.support.launcher import ROOT, finish
 
-# Exit handlers run in reverse order, so this one sees what later ones have done.
+# This must run before the imports: exit handlers run in reverse order, so it sees what later ones have done.
 REPORT_AT_EXIT = """
 import atexit, gc, sys
 def report(at_start=gc.get_freeze_count()):
@@ -36,10 +37,7 @@ def test_only_the_launcher_skips_the_collection(program, skips):
 
 
 def leave_parquet_file_open():
-    import pyarrow as pa
-    import pyarrow.parquet as pq
-
-    import model
+    import model  # The project must come after REPORT_AT_EXIT.
 
     model.writer = pq.ParquetWriter("losses.parquet", pa.schema({"loss": pa.float64()}))
     model.writer.write_table(pa.table({"loss": [1.0]}))
@@ -47,9 +45,10 @@ def leave_parquet_file_open():
 
 @pytest.mark.extended
 def test_file_that_a_native_library_has_left_open_is_complete_after_training(launcher, tmp_path):
-    run = finish(tmp_path, launcher.start(tmp_path, first=REPORT_AT_EXIT + as_source(leave_parquet_file_open)))
+    first = inject(exec, REPORT_AT_EXIT, {}) + inject(leave_parquet_file_open)
+    run = finish(tmp_path, launcher.start(tmp_path, first=first))
     assert run.codes == [0]
-    assert "frozen: False" in run.errors[0]
+    assert "frozen: False" in run.stderr[0]
     assert pq.read_table(tmp_path / "losses.parquet").num_rows == 1
 
 

@@ -3,8 +3,9 @@
 import numpy as np
 import pytest
 
-from tests.support.ailments import on_ranks, spoil_gradients
 from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
+from tests.support.faults.losses import spoil_gradients
+from tests.support.injection import inject
 
 FLOAT16 = "train.amp=float16"
 METHODS = {
@@ -41,7 +42,7 @@ def test_run_resumes_in_either_precision(launcher, tmp_path):
 @pytest.mark.parametrize("method", METHODS)
 def test_overflow_on_one_worker_leaves_no_rank_waiting(launcher, method):
     keys = (f"train.{key}" for key in METHODS[method].split())
-    overflows = on_ranks([1], spoil_gradients, steps=(1, 4, 5))
+    overflows = inject(spoil_gradients, steps=(1, 4, 5)).on_rank(1)
     run = launcher.run(FLOAT16, *keys, n=4 if method == "islands" else 2, first=overflows, code=0)
 
     assert sorted(loss_scales(run)) == ([2**13] if method == "ddp" else [2**13, 2**16])

@@ -3,19 +3,33 @@
 import re
 import shutil
 import signal
+import sys
 
 import pytest
 import torch
 
+from decent import DecentDP, DiLoCo
+from decent.codecs.base import INT1
 from decent.codecs.int8 import AbsmaxInt8
+from decent.errors import PeerError
+from decent.gossip.autotune import CodecChooser
 from decent.join.history import History
+from decent.join.worker import evaluator
+from decent.ranks.signals import StopRequest
+from decent.run.checkpoint import transfer
 from decent.run.checkpoint.format import checkpoint_name
 from decent.run.checkpoint.handover import MAX_MISSED_STEPS, MAX_MISSED_STEPS_ON_SLOW_LINK, WARMUP_STEPS
+from decent.run.job import Run
+from optim import Muon
 from tests.support.checkpoints import assert_equal, assert_means
-from tests.support.faults import CRASH, at_call, on_rank, send_signal
-from tests.support.friends import SLOW_LINK, Friends, disk
+from tests.support.faults.peers import SHORT_LIVENESS_TIMEOUT
+from tests.support.faults.processes import CRASH, create_file, raise_error, send_signal, wait_for_file
+from tests.support.faults.speed import report_link
+from tests.support.friends import Friends, disk, own_log_dir
+from tests.support.injection import current_rank, inject, replacing
 from tests.support.launcher import ROOT
-from tests.support.samples import FILES, write_corpus
+from tests.support.samples import FILES, write_sample_corpus
+from tests.support.setup_code import draw_like_another_cpu
 
 pytestmark = [pytest.mark.extended, pytest.mark.fault, pytest.mark.linux]
 
@@ -67,7 +81,7 @@ def test_newcomers_get_one_byte_per_parameter_from_different_donors_and_warm_up(
     assert_received(d, a.state["model"])
     assert_received(e, b.state["model"])
     assert max(a.bytes_per_parameter, b.bytes_per_parameter) < 0.3
-    assert all(re.search(r"Sending the model .*: \d+kB\n.*Sent \d+kB", errors) for errors in friends.run.errors)
+    assert all(re.search(r"Sending the model .*: \d+kB\n.*Sent \d+kB", stderr) for stderr in friends.run.stderr)
 
     # The warmup goes on after another restart.
     friends.train("ad", until=7)
@@ -86,8 +100,8 @@ def test_newcomer_to_a_run_from_a_trained_model_gets_bfloat16(launcher, three_at
     assert_received(b, a.state["model"], n_bytes=2)
 
 
-VERY_SLOW_LINK = SLOW_LINK.replace("2e4", "2e3")
-STOP_AT_ONCE = at_call(1, "DecentDP.mix", send_signal(signal.SIGTERM))
+VERY_SLOW_LINK = inject(report_link, bytes_per_s=2e3)
+STOP_AT_ONCE = inject(send_signal, signal.SIGTERM).at_call(1, DecentDP, "mix")
 
 
 @pytest.mark.parametrize("is_long_run", [True, False])
@@ -105,10 +119,16 @@ def test_machine_may_miss_more_steps_on_a_slow_link_unless_the_run_is_short(frie
         assert_received(b, a.state["model"])
 
 
+def estimate_averaging(seconds):
+    @replacing(evaluator, "estimate_averaging_s")
+    def estimate(*_):
+        return seconds
+
+
 @pytest.mark.parametrize("averaging_s", [1, 20, 1000])
 def test_last_mean_outlasts_a_signal_and_is_rounded_only_if_it_is_slow(friends, averaging_s):
-    estimate = f"import decent.join.worker.evaluator as e\ne.estimate_averaging_s = lambda *_: {averaging_s}\n"
-    ctrl_c = on_rank(1, at_call(1, "DecentDP.consensus_distance", "os.kill(os.getpid(), signal.SIGINT)"))
+    estimate = inject(estimate_averaging, averaging_s)
+    ctrl_c = inject(send_signal, signal.SIGINT).at_call(1, DecentDP, "consensus_distance").on_rank(1)
     friends.train("abc", "log.eval_steps=9", until=6, first=estimate + ctrl_c)
 
     best, *others = (disk(friends, machine)[1] for machine in "abc")
@@ -117,8 +137,8 @@ def test_last_mean_outlasts_a_signal_and_is_rounded_only_if_it_is_slow(friends, 
         assert_equal(best["model"], other["model"])
 
     assert all(torch.equal(x, x.half().float()) for x in best["model"].values()) == (averaging_s == 1000)
-    assert all(("part of the mean" in errors) == (averaging_s > 1) for errors in friends.run.errors)
-    assert "Sending the run's best model" not in friends.run.errors[0]
+    assert all(("part of the mean" in stderr) == (averaging_s > 1) for stderr in friends.run.stderr)
+    assert "Sending the run's best model" not in friends.run.stderr[0]
 
 
 def test_newest_state_wins_although_the_first_machine_has_an_old_one(friends):
@@ -140,25 +160,26 @@ def test_state_of_the_same_step_is_not_kept_if_it_was_trained_apart(friends):
     assert_received(b, a.state["model"])
 
 
+def choose_int1_in_three_fragments():
+    @replacing(CodecChooser, "choose")
+    def choose(original, chooser, pace):
+        _, choice = original(chooser, pace)
+        return INT1, choice._replace(fragments=3)
+
+
 def test_survivors_of_a_crash_keep_their_states_of_different_steps_and_the_codec(friends):
     auto = ("train.comm_dtype=auto", "train.fragments=auto")
-    choose = """
-def choose(chooser, pace, original=decent.gossip.autotune.CodecChooser.choose):
-    _, choice = original(chooser, pace)
-    return decent.codecs.base.INT1, choice._replace(fragments=3)
-decent.gossip.autotune.CodecChooser.choose = choose
-"""
     for config in friends.directory.glob("*/ours/config.toml"):
         config.write_text(config.read_text().replace('"int8"', '"auto"'))
     (friends.directory / "c/notes/has_trained").unlink()
 
     # Rank 1 notices the crash before its eighth update, which rank 0 has already made.
-    wait_for_rank_0 = "while not os.path.exists('updated'): time.sleep(0.01)\n"
-    lose_peer = "raise decent.errors.PeerError('rank 2 was lost')"
-    faults = on_rank(0, at_call(5, "ranks.signals.StopRequest.agreed", "open('updated', 'w').close()"))
-    faults += on_rank(1, at_call(4, "DecentDP.mix", wait_for_rank_0 + lose_peer))
-    faults += on_rank(2, at_call(5, "DecentDP.mix", wait_for_rank_0 + CRASH))
-    friends.train("acb", *auto, until=99, first=choose + faults, code=None)
+    wait_for_rank_0 = inject(wait_for_file, "updated")
+    lose_peer = inject(raise_error, PeerError("rank 2 was lost"))
+    faults = SHORT_LIVENESS_TIMEOUT + inject(create_file, "updated").at_call(5, StopRequest, "agreed").on_rank(0)
+    faults += (wait_for_rank_0 + lose_peer).at_call(4, DecentDP, "mix").on_rank(1)
+    faults += (wait_for_rank_0 + CRASH).at_call(5, DecentDP, "mix").on_rank(2)
+    friends.train("acb", *auto, until=99, first=inject(choose_int1_in_three_fragments) + faults, code=None)
 
     [a_step], [c_step] = (
         [int(path.name[5:14]) for path in friends.directory.glob(f"{machine}/ours/checkpoint/*-left")]
@@ -179,8 +200,8 @@ def test_damaged_state_is_replaced_and_a_lost_donor_costs_nothing(friends):
     [path] = friends.directory.glob("b/ours/checkpoint/step-*04/worker-*.pt")
     path.write_bytes(b"damaged")
 
-    lose_donor = on_rank(0, "decent.run.checkpoint.transfer.send_along_ = lambda *_: os._exit(137)")
-    friends.train("ab", until=5, first="decent.Liveness.TIMEOUT_S = 1\n" + lose_donor, code=None)
+    lose_donor = CRASH.at_call(1, transfer, "send_along_").on_rank(0)
+    friends.train("ab", until=5, first=SHORT_LIVENESS_TIMEOUT + lose_donor, code=None)
     assert friends.run.codes == [137, 1]
     assert not list(friends.directory.glob("b/ours/checkpoint/*-left"))
 
@@ -200,6 +221,13 @@ def test_islands_split_and_merge_on_their_own_disks(friends):
     assert max(rank.bytes_per_parameter for rank in started) < 0.4
 
 
+def save_resumed_errors():
+    @replacing(DiLoCo, "resume_exchange")
+    def resume(original, model, in_flight):
+        original(model, in_flight)
+        torch.save(model.in_flight()["errors"], own_log_dir() / f"errors{current_rank()}")
+
+
 @pytest.mark.slow
 def test_each_rank_of_a_streaming_island_keeps_its_own_error_buffer(launcher, tmp_path):
     streaming = "train.backend=diloco train.streaming=true train.comm_dtype=auto train.island_size=2"
@@ -208,13 +236,7 @@ def test_each_rank_of_a_streaming_island_keeps_its_own_error_buffer(launcher, tm
     paths = sorted((tmp_path / "a/ours/checkpoint" / checkpoint_name(4)).glob("worker-*.pt"))
     saved = [torch.load(path)["in_flight"]["errors"] for path in paths]
 
-    save_errors = """
-def resume(model, in_flight, original=decent.DiLoCo.resume_exchange):
-    original(model, in_flight)
-    torch.save(model.in_flight()["errors"], machine / f"errors{os.environ['RANK']}")
-decent.DiLoCo.resume_exchange = resume
-"""
-    friends.train("a", until=5, workers=2, first=save_errors)
+    friends.train("a", until=5, workers=2, first=inject(save_resumed_errors))
     for rank, (errors,) in enumerate(saved):
         (found,) = torch.load(tmp_path / f"a/errors{rank}")
         assert errors.any()
@@ -226,11 +248,8 @@ decent.DiLoCo.resume_exchange = resume
 
 
 def test_initial_weights_that_differ_are_sent_in_bfloat16(launcher, tmp_path):
-    other_build = """
-normal_ = torch.nn.init.normal_
-torch.nn.init.normal_ = lambda x, mean=0, std=1, **_: normal_(x, mean, 1.001 * std)
-"""
-    a, b = Friends(launcher, tmp_path).train("ab", until=3, first=on_rank(1, other_build))
+    other_build = inject(draw_like_another_cpu, std_factor=1.001)
+    a, b = Friends(launcher, tmp_path).train("ab", until=3, first=other_build.on_rank(1))
     assert_received(b, a.state["model"], n_bytes=2)
     assert_equal(a.state["model"], b.state["model"])
 
@@ -248,7 +267,7 @@ def test_backends_that_need_equal_states_get_the_whole_newest_one(launcher, tmp_
 def test_streaming_sends_the_global_parameters_to_a_newcomer_and_nothing_after_a_crash(launcher, tmp_path):
     streaming = ("train.backend=diloco", "train.streaming=true", "train.comm_dtype=auto", "train.fragments=8")
     friends = Friends(launcher, tmp_path, *streaming)
-    friends.train("abc", until=99, first=on_rank(2, at_call(11, "DiLoCo.exchange", CRASH)), code=None)
+    friends.train("abc", until=99, first=CRASH.at_call(11, DiLoCo, "exchange").on_rank(2), code=None)
 
     b, a = friends.train("ba", until=14)
     assert a.step >= 10
@@ -287,43 +306,48 @@ def test_damage_on_one_disk_does_not_set_the_same_members_back(friends, file):
     assert_kept(started[0], *friends.saved("a", 4))
 
 
+def watch_the_note_of_a_mean():
+    """Take the mean in every evaluation, and print whether the agent knows of it. It must not know in a step."""
+    note = own_log_dir() / "notes/is_evaluating"
+    evaluator.is_mean_affordable = lambda *_: True
+
+    @replacing(DecentDP, "consensus_distance")
+    def consensus_distance(original, model):
+        print("note:", note.exists(), file=sys.stderr)
+        return original(model)
+
+    @replacing(DecentDP, "mix")
+    def mix(original, *args):
+        assert not note.exists()
+        original(*args)
+
+    @replacing(Run, "finish")
+    def finish(original, run, **options):
+        print("note at the end:", note.exists(), file=sys.stderr)
+        return original(run, **options)
+
+
 @pytest.mark.parametrize("averaging_s", [1, 1000])
 def test_slow_mean_follows_a_checkpoint_and_is_announced_to_the_agent(friends, averaging_s):
-    watch = f"""
-import decent.join.worker.evaluator as evaluator
-evaluator.estimate_averaging_s = lambda *_: {averaging_s}
-evaluator.is_mean_affordable = lambda *_: True
-def distance(model, original=decent.DecentDP.consensus_distance):
-    print("note:", (machine / "notes/is_evaluating").exists(), file=sys.stderr)
-    return original(model)
-decent.DecentDP.consensus_distance = distance
-def step(*args, original=decent.DecentDP.mix):
-    assert not (machine / "notes/is_evaluating").exists()
-    original(*args)
-decent.DecentDP.mix = step
-def finish(run, original=decent.run.job.Run.finish, **options):
-    print("note at the end:", (machine / "notes/is_evaluating").exists(), file=sys.stderr)
-    return original(run, **options)
-decent.run.job.Run.finish = finish
-"""
+    watch = inject(estimate_averaging, averaging_s) + inject(watch_the_note_of_a_mean)
     friends.train("abc", "log.eval_interval=3", "log.checkpoint_interval=1000", until=8, first=watch)
 
     is_slow = averaging_s > 1
     assert bool(friends.saved("a", 6)) == is_slow
-    assert re.findall(r"note: (.*)", friends.run.errors[0]) == [str(is_slow)] * 2
-    assert ("takes about 17 min" in friends.run.errors[0]) == is_slow
-    assert re.findall(r"note at the end: (.*)", friends.run.errors[0]) == [str(is_slow)]
+    assert re.findall(r"note: (.*)", friends.run.stderr[0]) == [str(is_slow)] * 2
+    assert ("takes about 17 min" in friends.run.stderr[0]) == is_slow
+    assert re.findall(r"note at the end: (.*)", friends.run.stderr[0]) == [str(is_slow)]
 
 
 def test_replaced_topology_is_logged(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, "train.topology=alternating-exp-ring")
     friends.train("abc", until=3, env={"TORCHELASTIC_MAX_RESTARTS": "9"})
-    assert '"exp" replaces train.topology = "alternating-exp-ring"' in friends.run.errors[0]
+    assert '"exp" replaces train.topology = "alternating-exp-ring"' in friends.run.stderr[0]
 
 
 def test_machines_continue_from_the_disks_that_b895d76_left(launcher, tmp_path):
     shutil.copytree(FILES / "b895d76", tmp_path, dirs_exist_ok=True)
-    write_corpus(tmp_path / "data")
+    write_sample_corpus(tmp_path / "data")
     history = History(tmp_path / "a/ours")
     assert (list(history.members.values()), list(history.rollbacks.values())) == (["c (10.77.0.3)"], [4])
 
@@ -338,14 +362,15 @@ def test_machines_continue_from_the_disks_that_b895d76_left(launcher, tmp_path):
     assert torch.load(path)["parts"]["optimizer"]["param_groups"][1]["lr"] == pytest.approx(1e-2 * 5 / WARMUP_STEPS)
 
 
+def print_muons_rate():
+    @replacing(Muon, "_step_")
+    def step(original, optimizer, group, keep):
+        if group["hidden"]:
+            print(f"lr={group['lr']}", file=sys.stderr)
+        original(optimizer, group, keep)
+
+
 def test_newcomer_warms_up_in_an_earlier_training_loop(friends):
-    record_lr = """
-def step(optimizer, group, keep, original=optim.muon.Muon._step_):
-    if group["hidden"]:
-        print(f"lr={group['lr']}", file=sys.stderr)
-    original(optimizer, group, keep)
-optim.muon.Muon._step_ = step
-"""
-    friends.train("ad", until=5, first="import optim.muon" + record_lr, train_py=ROOT / "tests/files/cd65144/train.py")
-    learning_rates = [float(re.findall(r"^lr=(.*)", errors, re.MULTILINE)[-1]) for errors in friends.run.errors]
+    friends.train("ad", until=5, first=inject(print_muons_rate), train_py=ROOT / "tests/files/cd65144/train.py")
+    learning_rates = [float(re.findall(r"^lr=(.*)", stderr, re.MULTILINE)[-1]) for stderr in friends.run.stderr]
     assert learning_rates == pytest.approx([1e-2, 1e-2 / WARMUP_STEPS])

@@ -1,26 +1,18 @@
 """Only workers that `decent join` has started import its package, and they compare its source too."""
 
+import os
 import subprocess
 import sys
 
 import pytest
 
 from decent.ranks.launch import Notes
+from decent.run import elastic
+from tests.support.injection import inject, replacing
 from tests.support.launcher import ROOT
 
-# Both need a new process: the launcher's server has imported much of the project.
+# This must run in a new process before its imports: the launcher's server has imported much of the project.
 WITHOUT_JOIN = "import sys; sys.modules['decent.join'] = None; import train; sys.exit(train.main())"
-LIST_HASHED_FILES = """
-import os, train
-from decent.run import elastic
-
-def list_and_exit(files):
-    print(*files, sep="\\n", flush=True)
-    os._exit(0)
-
-elastic.hash_sources = list_and_exit
-train.main()
-"""
 
 
 def run_python(program, launcher, *overrides, env=None):
@@ -37,9 +29,21 @@ def test_run_on_fixed_machines_resumes_and_finishes_without_the_package(launcher
     assert "Resumed from" in run_python(WITHOUT_JOIN, launcher, *place).stderr
 
 
+def list_hashed_files():
+    import train
+
+    @replacing(elastic, "hash_sources")
+    def list_and_exit(_original, files):
+        print(*files, sep="\n", flush=True)
+        os._exit(0)
+
+    train.main()
+
+
 @pytest.mark.extended
 def test_ranks_compare_all_files_that_are_imported_late(launcher, tmp_path):
-    result = run_python(LIST_HASHED_FILES, launcher, f"log_dir={tmp_path}", env=Notes(tmp_path).environment())
+    program = inject(list_hashed_files).as_code(tmp_path)  # This needs a new process too.
+    result = run_python(program, launcher, f"log_dir={tmp_path}", env=Notes(tmp_path).environment())
     late_files = {str(path) for path in ROOT.glob("decent/join/worker/*.py")}
     assert late_files
     assert late_files <= set(result.stdout.splitlines())

@@ -154,7 +154,7 @@ def test_model_smaller_than_its_tokenizer_resumes_samples_and_exports(launcher, 
     whole = launcher.run(*keys, code=0)
     run = run_in(rewind(whole, tmp_path / "log", to_step=5), launcher, *keys, code=0)
     assert_equal(saved_states(run), saved_states(whole))
-    assert "Documents:" not in run.errors[0]  # the warning about other boundaries
+    assert "Documents:" not in run.stderr[0]  # the warning about other boundaries
     assert encoding_of_model(str(run.dir)).eot_token == 400
 
     export = tmp_path / "export"

@@ -1,15 +1,20 @@
 """examples/plain_train.py is a second, independent loop: it reaches train.py's parameters, or refuses the settings."""
 
+import itertools
 import shutil
 import subprocess
 import sys
 
+import pydantic
 import pytest
 import torch
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
+import config
 from data.vocabulary import OwnEncoding, keep_encoding
 from scripts import sample
-from tests.support.faults import as_source
+from tests.support.faults.disks import fill_disk
+from tests.support.injection import arm, inject
 from tests.support.launcher import ROOT, VOCAB_SIZE, assert_refused
 from tests.support.plain_train import LARGE_EPS, PLAIN_TRAIN_PY, assert_same_training, saved_model_path
 
@@ -21,11 +26,10 @@ SCALED_DOWN = f"""
     train.grad_norm_clip=0.5 train.optim.embedding_lr_factor=2 log.wandb_log=false log.eval_interval=6 log.eval_steps=1
 """.split()
 
-FUTURE_KEY = """
-import pydantic
-train_config = pydantic.create_model("TrainConfig", __base__=config.TrainConfig, noise=(float, 0.0))
-config.Config = pydantic.create_model("Config", __base__=config.Config, train=(train_config, train_config()))
-"""
+
+def add_future_key():
+    train_config = pydantic.create_model("TrainConfig", __base__=config.TrainConfig, noise=(float, 0.0))
+    config.Config = pydantic.create_model("Config", __base__=config.Config, train=(train_config, train_config()))
 
 
 def assert_equals_train_py(launcher, *overrides, **options):
@@ -70,7 +74,7 @@ def test_other_accepted_settings_reach_the_parameters_of_train_py(launcher, n_wo
     ],
 )
 def test_setting_that_it_cannot_follow_is_refused_in_one_line(launcher, overrides, cause):
-    assert_refused(launcher.run(*overrides.split(), train_py=PLAIN_TRAIN_PY, first=FUTURE_KEY), cause)
+    assert_refused(launcher.run(*overrides.split(), train_py=PLAIN_TRAIN_PY, first=inject(add_future_key)), cause)
 
 
 @pytest.mark.extended
@@ -85,22 +89,20 @@ def test_sample_reads_the_saved_model_with_its_tokenizer(launcher, tmp_path, cap
 
 
 def after_step_7(fault):
-    import itertools
-    import resource
-
-    from torch.optim.optimizer import register_optimizer_step_post_hook
-
+    strike = arm()
     steps = itertools.count(1)
 
-    def inject(optimizer, *_):
+    def after_step(optimizer, *_):
         if next(steps) != 7:
             return
-        if fault == "NaN":
-            optimizer.param_groups[0]["params"][0].data.fill_(float("nan"))
-        else:
-            resource.setrlimit(resource.RLIMIT_FSIZE, (9000, 9000))
 
-    register_optimizer_step_post_hook(inject)
+        strike()
+        if fault == "NaN":
+            optimizer.param_groups[0]["params"][0].data.fill_(torch.nan)
+        else:
+            fill_disk(max_file_bytes=9000)
+
+    register_optimizer_step_post_hook(after_step)
 
 
 @pytest.mark.extended
@@ -109,11 +111,11 @@ def after_step_7(fault):
     [("NaN", "true", 2, 1), ("NaN", "false", 1, 0), ("full disk", "true", 1, 1)],
 )
 def test_saved_model_survives_a_fault(launcher, fault, stops_on_nan, n_workers, code):
-    options = {"train_py": PLAIN_TRAIN_PY, "first": as_source(after_step_7, fault)}
+    options = {"train_py": PLAIN_TRAIN_PY, "first": inject(after_step_7, fault)}
     run = launcher.run(f"train.stop_on_nan={stops_on_nan}", n=n_workers, code=code, **options)
 
     assert torch.load(saved_model_path(run))["step"] == 5
-    assert ("Step 12" in run.errors[0]) == (code == 0)
+    assert ("Step 12" in run.stderr[0]) == (code == 0)
 
 
 @pytest.mark.extended

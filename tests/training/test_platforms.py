@@ -1,43 +1,54 @@
 """Launchers other than torchrun, and platforms that restart a job with the same command."""
 
 import json
+import os
 import signal
+import sys
 import time
 
 import pytest
+import torch
 
+from decent import DecentDP
+from decent.run.hardware import device
 from tests.support.checkpoints import SAVING, rewind, run_in
-from tests.support.faults import as_source, at_call, send_signal
+from tests.support.faults.processes import send_signal, set_variables
+from tests.support.injection import inject
 from tests.support.launcher import timeless
 
 pytestmark = pytest.mark.extended
 
-WITHOUT_NODE_SIZE = "import os; del os.environ['LOCAL_WORLD_SIZE']\n"
-AS_EARLIER_VERSIONS = "import os; os.environ['LOCAL_WORLD_SIZE'] = '1'\n"
+
+def forget_node_size():
+    del os.environ["LOCAL_WORLD_SIZE"]
+
+
+WITHOUT_NODE_SIZE = inject(forget_node_size)
+AS_EARLIER_VERSIONS = inject(set_variables, LOCAL_WORLD_SIZE="1")
 
 
 @pytest.mark.parametrize(
     ("variable", "value", "warns"), [("PET_NNODES", "2", True), ("PALS_RANKID", "3", True), ("PET_NNODES", "1", False)]
 )
 def test_plain_python_in_one_of_several_pods_warns_and_trains(launcher, variable, value, warns):
-    screen = launcher.run("train.n_steps=3", env={variable: value}, code=0).errors[0]
+    screen = launcher.run("train.n_steps=3", env={variable: value}, code=0).stderr[0]
     assert any(variable in line and "torchrun" in line for line in screen.splitlines()) == warns
 
 
 def test_workers_of_torchrun_in_several_pods_do_not_warn(launcher):
-    assert "PET_NNODES" not in launcher.run("train.n_steps=3", n=2, nodes=2, env={"PET_NNODES": "2"}, code=0).errors[0]
+    assert "PET_NNODES" not in launcher.run("train.n_steps=3", n=2, nodes=2, env={"PET_NNODES": "2"}, code=0).stderr[0]
 
 
 @pytest.mark.parametrize("key", ["train.island_size=node", "train.topology=None"])
 def test_nodes_are_counted_from_the_local_ranks(launcher, key):
     counted = launcher.run(key, n=4, nodes=2, first=WITHOUT_NODE_SIZE)
     assert timeless(counted) == timeless(launcher.run(key, n=4, nodes=2))
-    assert "4 workers on 2 nodes" in counted.errors[0]
+    assert "4 workers on 2 nodes" in counted.stderr[0]
 
 
 def test_topology_that_does_not_fit_the_counted_nodes_keeps_one_worker_per_node(launcher):
     run = launcher.run("train.topology=alternating-exp-ring", n=2, first=WITHOUT_NODE_SIZE, code=0)
-    assert "2 workers on 2 nodes" in run.errors[0]
+    assert "2 workers on 2 nodes" in run.stderr[0]
     assert any("WARNING" in line and "LOCAL_WORLD_SIZE" in line for line in run.log)
 
 
@@ -45,12 +56,12 @@ def test_topology_that_does_not_fit_the_counted_nodes_keeps_one_worker_per_node(
 def test_run_that_took_every_worker_for_a_node_resumes(launcher, tmp_path, keys):
     keys = (*SAVING, *keys.split())
     earlier = launcher.run(*keys, n=4, nodes=2, first=AS_EARLIER_VERSIONS, code=0)
-    assert "4 workers on 4 nodes" in earlier.errors[0]
+    assert "4 workers on 4 nodes" in earlier.stderr[0]
 
     resumed = run_in(
         rewind(earlier, tmp_path, to_step=5), launcher, *keys, n=4, nodes=2, first=WITHOUT_NODE_SIZE, code=0
     )
-    assert "step-000000005: step 5" in resumed.errors[0]
+    assert "step-000000005: step 5" in resumed.stderr[0]
     assert resumed.metrics[-1]["val_loss"] == pytest.approx(earlier.metrics[-1]["val_loss"], abs=0.1)
 
 
@@ -58,9 +69,9 @@ def test_run_that_took_every_worker_for_a_node_resumes(launcher, tmp_path, keys)
 def test_unnamed_run_names_an_unfinished_one_with_its_settings(launcher, tmp_path, job_ids):
     def attempt(job_id, *keys, **options):
         time.sleep(1)  # An unnamed run is named after its second, and a forked one may take less than that.
-        return launcher.run(f"log_dir={tmp_path}", *keys, env={"SLURM_JOB_ID": job_id}, **options).errors[0]
+        return launcher.run(f"log_dir={tmp_path}", *keys, env={"SLURM_JOB_ID": job_id}, **options).stderr[0]
 
-    preemption = at_call(3, "DecentDP.mix", send_signal(signal.SIGTERM))
+    preemption = inject(send_signal, signal.SIGTERM).at_call(3, DecentDP, "mix")
     attempt(job_ids[0], first=preemption, code=143)
     [earlier] = tmp_path.iterdir()
     assert "unfinished" not in attempt("", "train.seed=1", code=0)
@@ -88,12 +99,6 @@ def test_another_programs_configuration_in_log_dir_is_left_alone(launcher, tmp_p
 
 def limit_container(n_cores):
     """Imitate a container with a CPU quota on a host with 64 cores, and print the threads that torch is given."""
-    import sys
-
-    import torch
-
-    from decent.run.hardware import device
-
     device.container_cores = lambda: n_cores
     device.environment_sets_threads = lambda: False
     device._THREADS_AT_IMPORT = 64
@@ -102,8 +107,8 @@ def limit_container(n_cores):
 
 
 def test_workers_of_a_node_divide_their_containers_cores(launcher):
-    run = launcher.run("train.n_steps=3", n=4, nodes=2, first=as_source(limit_container, 6), code=0)
-    assert all("threads=3\n" in screen for screen in run.errors)
+    run = launcher.run("train.n_steps=3", n=4, nodes=2, first=inject(limit_container, 6), code=0)
+    assert all("threads=3\n" in screen for screen in run.stderr)
 
 
 def test_slurm_job_learns_whether_an_attempt_has_started_and_saved(launcher, tmp_path):
@@ -112,9 +117,9 @@ def test_slurm_job_learns_whether_an_attempt_has_started_and_saved(launcher, tmp
             f"DECENT_{event.upper()}_MARKER": str(tmp_path / f"{name}.{event}") for event in ("started", "saved")
         }
         run = launcher.run(f"log_dir={tmp_path}/log", env={"SLURM_JOB_ID": "7", **markers}, code=0, **options)
-        return run.errors[0], {path.suffix for path in tmp_path.glob(f"{name}.*")}
+        return run.stderr[0], {path.suffix for path in tmp_path.glob(f"{name}.*")}
 
-    screen, markers = attempt("stopped", first=at_call(3, "DecentDP.mix", send_signal(signal.SIGUSR1)))
+    screen, markers = attempt("stopped", first=inject(send_signal, signal.SIGUSR1).at_call(3, DecentDP, "mix"))
     assert markers == {".started", ".saved"}
     assert "unless SLURM requeues the job" in screen
 

@@ -2,11 +2,18 @@
 
 import json
 import re
+import sys
+import time
 
 import pytest
+import torch
+import torch.distributed as dist
 
-from tests.support.faults import CRASH, as_source, at_call, is_rank
+from decent import DecentDP
+from decent.ranks.signals import StopRequest
+from tests.support.faults.processes import CRASH
 from tests.support.friends import Friends
+from tests.support.injection import current_rank, inject, replacing
 
 pytestmark = pytest.mark.extended
 
@@ -24,15 +31,6 @@ def test_profile_traces_the_phases_of_a_step(launcher):
 
 def report_unfinished_work(late_step):
     """Delay rank 0 in one step, and print how many traced collectives are unfinished when the profiler stops."""
-    import os
-    import sys
-    import time
-
-    import torch
-    import torch.distributed as dist
-
-    from decent.ranks.signals import StopRequest
-
     traced = []
 
     def watch(collective):
@@ -44,25 +42,25 @@ def report_unfinished_work(late_step):
 
         return watched
 
-    def disable_profiler(original=torch.autograd.profiler._disable_profiler):
+    @replacing(torch.autograd.profiler, "_disable_profiler")
+    def disable_profiler(original):
         assert traced
         print(f"unfinished: {sum(not work.is_completed() for work in traced)}", file=sys.stderr)
         return original()
 
-    def agreed(stop, step, original=StopRequest.agreed):
-        if step == late_step and os.environ["RANK"] == "0":
+    @replacing(StopRequest, "agreed")
+    def agreed(original, stop, step):
+        if step == late_step and current_rank() == 0:
             time.sleep(0.5)
         return original(stop, step)
 
     dist.all_reduce = watch(dist.all_reduce)
     dist.all_gather = watch(dist.all_gather)
     dist.all_to_all_single = watch(dist.all_to_all_single)
-    torch.autograd.profiler._disable_profiler = disable_profiler
-    StopRequest.agreed = agreed
 
 
 def count_unfinished(run):
-    return [int(count) for errors in run.errors for count in re.findall(r"unfinished: (\d+)", errors)]
+    return [int(count) for stderr in run.stderr for count in re.findall(r"unfinished: (\d+)", stderr)]
 
 
 @pytest.mark.parametrize(
@@ -76,26 +74,27 @@ def count_unfinished(run):
     ],
 )
 def test_profiler_stops_with_nothing_in_flight(launcher, overrides):
-    run = launcher.run("train.profile=2", *overrides.split(), n=2, first=as_source(report_unfinished_work, 11), code=0)
+    run = launcher.run("train.profile=2", *overrides.split(), n=2, first=inject(report_unfinished_work, 11), code=0)
     assert count_unfinished(run) == [0, 0]
 
 
 def test_profiler_stops_with_nothing_in_flight_under_join(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, "train.profile=2")
-    friends.train("ab", until=14, first=as_source(report_unfinished_work, 11))
+    friends.train("ab", until=14, first=inject(report_unfinished_work, 11))
     assert count_unfinished(friends.run) == [0, 0]
 
 
 @pytest.mark.fault
 def test_survivor_saves_without_stopping_the_profiler(launcher):
     """Its collectives with the lost rank cannot be waited for."""
-    crash = at_call(12, "DecentDP.mix", CRASH, when=is_rank(1))
-    run = launcher.run("train.profile=9", "train.n_steps=20", n=2, first=as_source(report_unfinished_work, 0) + crash)
+    crash = CRASH.at_call(12, DecentDP, "mix").on_rank(1)
+    probe = inject(report_unfinished_work, 0).may_not_strike()
+    run = launcher.run("train.profile=9", "train.n_steps=20", n=2, first=probe + crash)
     assert run.codes == [1, 137]
     assert count_unfinished(run) == []
     assert list(run.dir.glob("checkpoint/*-left"))
 
 
 def test_loop_may_exit_during_the_trace(launcher):
-    run = launcher.run("train.profile=9", first=at_call(12, "DecentDP.mix", "raise SystemExit(0)"), code=0)
+    run = launcher.run("train.profile=9", first=inject(sys.exit, 0).at_call(12, DecentDP, "mix"), code=0)
     assert (run.dir / "trace-00000.json").exists()

@@ -1,15 +1,21 @@
 """Under `decent join`, a worker runs nothing that another one sends, and opens no path that another one chooses."""
 
+import os
 import shutil
+import sys
 import zipfile
+from pathlib import Path
 
 import pytest
 import torch
 
 from decent.ranks.launch import Note, Notes
+from decent.run.loop import Loop
 from tests.support.checkpoints import assert_equal
-from tests.support.false_messages import call_on_rank, choose_random_names, fail_with, report_access, send_in_place_of
+from tests.support.faults.peers import choose_random_names, send_in_place_of
+from tests.support.faults.processes import raise_error
 from tests.support.friends import Friends
+from tests.support.injection import NOTHING, inject
 
 pytestmark = [pytest.mark.extended, pytest.mark.fault, pytest.mark.linux]
 
@@ -29,10 +35,24 @@ def friends(launcher, two_at_step_3, tmp_path):
     return Friends(launcher, tmp_path, "model.n_embd=16")
 
 
-def train_watching(friends, machines, *overrides, rank, first="", **options):
+def report_access(directory, report):
+    """Append to the file `report` each path in a directory that this rank opens, lists, creates or renames."""
+    descriptor = os.open(report, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+
+    def watch(event, arguments):
+        is_access = event in ("open", "os.listdir", "os.scandir", "os.mkdir", "os.rename")
+        if is_access and isinstance(arguments[0], str | Path):
+            path = Path(os.path.abspath(arguments[0]))
+            if path.is_relative_to(directory):
+                os.write(descriptor, f"{event} {path}\n".encode())
+
+    sys.addaudithook(watch)
+
+
+def train_watching(friends, machines, *overrides, rank, first=NOTHING, **options):
     """Train to step 4, and return what a rank has done in the private directory."""
     report = friends.directory / "accesses"
-    first += call_on_rank(rank, report_access, str(friends.directory / "private"), str(report))
+    first += inject(report_access, friends.directory / "private", report).on_rank(rank)
     friends.train(machines, *overrides, until=4, first=first, **options)
     return report.read_text()
 
@@ -42,7 +62,7 @@ def test_run_directory_is_the_one_that_this_machine_has_named(friends, name):
     """The first machine says another name as its setting, in its note, and as that of its directory."""
     Notes(friends.directory / "b/notes").remove(Note.RUN_NAME)
     Notes(friends.directory / "a/notes").write(Note.HAS_TRAINED)
-    lie = call_on_rank(0, send_in_place_of, '"ours"', f'"{name}"')
+    lie = inject(send_in_place_of, '"ours"', f'"{name}"').on_rank(0)
 
     assert train_watching(friends, "ab", rank=1, first=lie) == ""
     assert {path.name for path in (friends.directory / "b").iterdir()} == {"ours", "notes"}
@@ -50,10 +70,10 @@ def test_run_directory_is_the_one_that_this_machine_has_named(friends, name):
 
 
 def test_probe_for_a_shared_disk_stays_in_log_dir(friends):
-    lie = call_on_rank(0, choose_random_names, "./private/probe")
+    lie = inject(choose_random_names, "./private/probe").on_rank(0)
 
     assert train_watching(friends, "ab", rank=1, first=lie, code=2) == ""
-    assert "private/probe" in friends.run.errors[1]
+    assert "private/probe" in friends.run.stderr[1]
 
 
 def test_only_the_first_machine_opens_the_initial_model(friends):
@@ -67,10 +87,10 @@ def test_only_the_first_machine_opens_the_initial_model(friends):
 
 
 def test_name_of_a_checkpoint_cannot_be_a_path(friends):
-    lie = call_on_rank(0, send_in_place_of, '"step-000000003"', '"../../../private/checkpoint/step-000000003"')
+    lie = inject(send_in_place_of, '"step-000000003"', '"../../../private/checkpoint/step-000000003"').on_rank(0)
 
     assert train_watching(friends, "ab", rank=1, first=lie, code=2) == ""
-    assert "../../../private" in friends.run.errors[1]
+    assert "../../../private" in friends.run.stderr[1]
 
 
 def test_paths_of_another_machines_checkpoint_are_not_opened(friends):
@@ -81,7 +101,7 @@ def test_paths_of_another_machines_checkpoint_are_not_opened(friends):
         ('"data_position"', '"unknown"'),
         ('"int8", null', f'"int8", {{"pathlib.PosixPath": "{private}/checkpoint/step-000000003"}}'),
     ]
-    first = "".join(call_on_rank(0, send_in_place_of, *lie) for lie in lies)
+    first = sum((inject(send_in_place_of, *lie) for lie in lies), NOTHING).on_rank(0)
 
     assert train_watching(friends, "ac", rank=1, first=first) == ""
 
@@ -104,7 +124,8 @@ def test_final_model_arrives_as_data_and_not_as_a_file(friends):
 
 
 def test_traceback_cannot_control_the_terminal(launcher):
-    [errors] = launcher.run(first=call_on_rank(0, fail_with, "from \x1b[2Jben"), code=1).errors
+    quoting_error = inject(raise_error, RuntimeError("from \x1b[2Jben"))
+    [stderr] = launcher.run(first=quoting_error.at_call(1, Loop, "next_batch"), code=1).stderr
 
-    assert "\nRuntimeError: from \\x1b[2Jben\n" in errors
-    assert "\x1b" not in errors
+    assert "\nRuntimeError: from \\x1b[2Jben\n" in stderr
+    assert "\x1b" not in stderr

@@ -139,7 +139,7 @@ def test_addition_changes_the_result_and_a_resume_does_not(checkout, plain, tmp_
     assert whole.losses[-1] < whole.losses[0]
 
     resumed = checkout.train(*overrides, script=script, place=rewind(whole, tmp_path, to_step=5))
-    assert "Resumed from" in resumed.errors[0]
+    assert "Resumed from" in resumed.stderr[0]
     assert timeless(resumed) == timeless(whole)
     for found, expected in zip(saved_states(resumed), saved_states(whole), strict=True):
         assert_equal(dict(found["model"]), dict(expected["model"]))
@@ -154,8 +154,8 @@ def test_codec_is_used_whatever_its_name(checkout, plain):
 
 def test_codec_without_a_case_in_the_factory_is_refused(checkout):
     run = checkout.train("train.comm_dtype=forgotten", code=2)
-    assert re.search(r"ERROR.*forgotten.*factory\.py", run.errors[0])
-    assert "Traceback" not in "".join(run.errors)
+    assert re.search(r"ERROR.*forgotten.*factory\.py", run.stderr[0])
+    assert "Traceback" not in "".join(run.stderr)
 
 
 def test_traffic_of_a_backend_is_counted_or_unknown(checkout, plain):
@@ -167,9 +167,9 @@ def test_traffic_of_a_backend_is_counted_or_unknown(checkout, plain):
     model_bytes = plain.metrics[-1]["sent_bytes_per_step"]
     assert counted.metrics[0]["sent_bytes_per_step"] == 2 * (N_WORKERS - 1) / N_WORKERS * model_bytes / 5
     assert counted.metrics[0]["network_wait_fraction"] > 0
-    assert "B/step" in counted.errors[0]
+    assert "B/step" in counted.stderr[0]
 
     for metrics in uncounted.metrics:
         assert (metrics["sent_bytes_per_step"], metrics["network_wait_fraction"]) == (None, None)
-    assert "Trained to step" in uncounted.errors[0]
-    assert not re.search("B/step|network wait", uncounted.errors[0])
+    assert "Trained to step" in uncounted.stderr[0]
+    assert not re.search("B/step|network wait", uncounted.stderr[0])

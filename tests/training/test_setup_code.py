@@ -5,11 +5,12 @@ from pathlib import Path
 import pytest
 import torch
 
+from decent.run import loop
+from decent.run.job import Run
 from tests.support import setup_code
-from tests.support.ailments import on_ranks
 from tests.support.checkpoints import assert_equal
-from tests.support.faults import as_source
 from tests.support.friends import Friends
+from tests.support.injection import NOTHING, current_rank, inject, replacing
 from tests.support.launcher import TRAIN_PY
 from tests.support.samples import FILES
 
@@ -21,8 +22,8 @@ METHODS = {
     "ddp": "train.backend=pytorchddp train.comm_dtype=float32 train.fragments=None",
     "streaming": "train.backend=diloco train.streaming=true train.comm_dtype=auto train.fragments=2",
 }
-UNEQUAL_DRAWS = on_ranks([1], setup_code.draw_like_another_cpu)
-COUNTING = on_ranks([0, 1], setup_code.count_bytes_of_start)
+UNEQUAL_DRAWS = inject(setup_code.draw_like_another_cpu).on_rank(1)
+COUNTING = inject(setup_code.count_bytes_of_start)
 
 
 def extended(*values):
@@ -42,12 +43,12 @@ class Machines:
         friends = self._friends
         if self._joined:
             friends.train(machines, until=until, **options)
-            return friends.run.log_dir.parent
+            return friends.run.cwd
 
         disks = [friends.directory / name for name in machines]
         overrides = (*friends.overrides, f"train.n_steps={until}")
         run = self._launcher.run(*overrides, n=len(disks), nodes=len(disks), log_dirs=disks, code=0, **options)
-        return run.log_dir.parent
+        return run.cwd
 
     def saved_model(self, machine, step):
         [state] = self._friends.saved(machine, step)
@@ -62,7 +63,7 @@ def test_setup_code_sees_the_same_model_and_generator_after_a_resume(launcher, t
     whole, parts = (
         Machines(launcher, tmp_path / name, "model.n_embd=16", joined=joined) for name in ("whole", "parts")
     )
-    options = {"train_py": OWN_WRAP, "first": UNEQUAL_DRAWS}
+    options = {"train_py": OWN_WRAP, "first": UNEQUAL_DRAWS if len(names) > 1 else NOTHING}
     began = whole.train(names, until=6, **options)
     parts.train(names, until=3, **options)
     resumed = parts.train(names, until=6, **options)
@@ -95,15 +96,17 @@ def test_restart_sends_no_model_although_the_initial_weights_differ(launcher, tm
     assert 0 < bytes_per_parameter(until=5) < 0.3
 
 
+def keep_checkpoints_elsewhere():
+    @replacing(loop, "Checkpoints")
+    def make_checkpoints(original, folder, *args):
+        return original(folder.with_name("mine"), *args)
+
+
 @pytest.mark.extended
 def test_loop_that_ignores_the_checkpoint_starts_from_the_weights_of_rank_0(launcher, tmp_path):
-    elsewhere = """
-import decent.run.loop as loop
-loop.Checkpoints = lambda folder, *args, original=loop.Checkpoints: original(folder.with_name("mine"), *args)
-"""
     machines = Machines(launcher, tmp_path, "model.n_embd=16", *METHODS["ddp"].split())
     machines.train("ab", until=4, first=UNEQUAL_DRAWS)
-    machines.train("ab", until=4, first=UNEQUAL_DRAWS + elsewhere)
+    machines.train("ab", until=4, first=UNEQUAL_DRAWS + inject(keep_checkpoints_elsewhere))
 
     for name in "ab":
         [path] = (tmp_path / name).glob("ours/mine/step-*4/worker-*.pt")
@@ -111,25 +114,18 @@ loop.Checkpoints = lambda folder, *args, original=loop.Checkpoints: original(fol
 
 
 def seed_per_rank_and_record_wrapped_weights():
-    import os
+    rank = current_rank()
 
-    import torch
-
-    from decent.run.job import Run
-
-    rank = int(os.environ["RANK"])
-
-    def build_model(run, make_model, original=Run.build_model):
+    @replacing(Run, "build_model")
+    def build_model(original, run, make_model):
         with torch.random.fork_rng():
             torch.manual_seed(rank)
             return original(run, make_model)
 
-    def resume(run, checkpoints, original=Run.resume):
+    @replacing(Run, "resume")
+    def resume(original, run, checkpoints):
         torch.save(dict(checkpoints.model.module.state_dict()), f"seen{rank}")
         return original(run, checkpoints)
-
-    Run.build_model = build_model
-    Run.resume = resume
 
 
 @pytest.mark.linux
@@ -139,7 +135,7 @@ def seed_per_rank_and_record_wrapped_weights():
 )
 def test_backend_broadcasts_at_every_start_if_the_ranks_have_their_own_seeds(launcher, tmp_path, method, joined):
     machines = Machines(launcher, tmp_path, "model.n_embd=16", *METHODS[method].split(), joined=joined)
-    first = as_source(seed_per_rank_and_record_wrapped_weights)
+    first = inject(seed_per_rank_and_record_wrapped_weights)
     places = [machines.train("ab", until=until, first=first) for until in (3, 4)]
 
     seen = [torch.load(place / f"seen{rank}") for place in places for rank in (0, 1)]

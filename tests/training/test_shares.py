@@ -11,18 +11,18 @@ from hypothesis import strategies as st
 from decent.run.hardware.load_balance import divide
 from decent.run.weights.pretrained import open_model
 from tests.support.checkpoints import rewind, run_in, saved_states
+from tests.support.faults.speed import slow_forward
+from tests.support.injection import inject
 from tests.support.launcher import STILL, timeless
 from tests.support.run_dirs import WORLD
 
 pytestmark = pytest.mark.extended
 
-SLOW_RANK_1 = """
-import os, time, model
-def forward(self, idx, targets=None, usual=model.GPT.forward):
-    time.sleep(15e-3 * len(idx) * (3 if os.environ['RANK'] == '1' else 1) * self.training)
-    return usual(self, idx, targets)
-model.GPT.forward = forward
-"""
+
+def slow_rank(rank, *, fast_s=0.015, factor=3):
+    """Return an injection with which one of two ranks takes several times as long per sequence as the other."""
+    fast = inject(slow_forward, sequence_s=fast_s).on_rank(1 - rank)
+    return fast + inject(slow_forward, sequence_s=factor * fast_s).on_rank(rank)
 
 
 @given(st.lists(st.floats(1e-3, 10), min_size=1, max_size=9), st.integers(0, 100))
@@ -46,7 +46,7 @@ def test_local_batch_sizes_are_proportional_to_the_shares(shares, factor):
 )
 def test_slow_worker_gets_a_smaller_batch_and_keeps_it_after_a_resume(launcher, tmp_path, options):
     arguments = (*options.split(), "train.shares=auto", "log.checkpoint_interval=5", "log.keep_checkpoints=9")
-    uninterrupted = launcher.run(*arguments, n=2, nodes=2, first=SLOW_RANK_1, code=0)
+    uninterrupted = launcher.run(*arguments, n=2, nodes=2, first=slow_rank(1), code=0)
     (shares,) = re.findall(r"all ranks: (\d+), (\d+)", "".join(uninterrupted.log))
     assert 5 <= int(shares[0]) <= 7
     metrics = timeless(uninterrupted)
@@ -57,9 +57,9 @@ def test_slow_worker_gets_a_smaller_batch_and_keeps_it_after_a_resume(launcher, 
 
 
 def test_only_the_first_start_reports_a_slow_worker_on_another_node(launcher, tmp_path):
-    runs = [run_in(tmp_path, launcher, f"train.n_steps={n}", n=2, nodes=2, first=SLOW_RANK_1, code=0) for n in (3, 4)]
+    runs = [run_in(tmp_path, launcher, f"train.n_steps={n}", n=2, nodes=2, first=slow_rank(1), code=0) for n in (3, 4)]
     hint = r"Rank 1 takes [2-4]\.\d times as long .* with train.shares=auto, a step would"
-    assert [len(re.findall(hint, run.errors[0])) for run in runs] == [1, 0]
+    assert [len(re.findall(hint, run.stderr[0])) for run in runs] == [1, 0]
 
 
 @pytest.mark.parametrize(
@@ -72,15 +72,18 @@ def test_only_the_first_start_reports_a_slow_worker_on_another_node(launcher, tm
 )
 def test_shares_are_given_per_node_or_per_worker(launcher, shares, message):
     run = launcher.run(f"train.shares={shares}", "train.n_steps=3", n=4, nodes=2)
-    assert message in run.errors[0]
+    assert message in run.stderr[0]
+
+
+def report_another_cpu():
+    torch.cpu.get_capabilities = lambda: {"cpu_name": "another"}
 
 
 def test_shares_are_measured_again_on_other_hardware(launcher, tmp_path):
     options = ("train.shares=auto", "log.checkpoint_interval=5")
-    run_in(tmp_path, launcher, *options, "train.n_steps=5", n=2, nodes=2, first=SLOW_RANK_1, code=0)
+    run_in(tmp_path, launcher, *options, "train.n_steps=5", n=2, nodes=2, first=slow_rank(1), code=0)
 
-    other_cpu = "import torch\ntorch.cpu.get_capabilities = lambda: {'cpu_name': 'another'}"
-    now_rank_0_is_slow = SLOW_RANK_1.replace("== '1'", "== '0'") + other_cpu
+    now_rank_0_is_slow = slow_rank(0) + inject(report_another_cpu)
     resumed = run_in(tmp_path, launcher, *options, n=2, nodes=2, first=now_rank_0_is_slow, code=0)
 
     before, after = (int(share) for share in re.findall(r"all ranks: (\d+), ", "".join(resumed.log)))
@@ -89,7 +92,7 @@ def test_shares_are_measured_again_on_other_hardware(launcher, tmp_path):
 
 
 def test_every_worker_keeps_a_sequence_when_a_run_resumes_with_a_smaller_batch(launcher, tmp_path):
-    very_slow = SLOW_RANK_1.replace("(3 if", "(20 if").replace("5e-3", "1e-3")
+    very_slow = slow_rank(1, fast_s=0.011, factor=20)
     run_in(tmp_path, launcher, "train.shares=auto", "train.n_steps=3", n=2, first=very_slow, code=0)
     resumed = run_in(tmp_path, launcher, "train.shares=auto", "train.global_batch_size=4", n=2, code=0)
     assert re.findall(r"all ranks: (\d+), (\d+)", "".join(resumed.log)) == [("7", "1"), ("3", "1")]

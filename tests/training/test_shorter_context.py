@@ -10,7 +10,7 @@ from decent.run.data_position import stage_of_weights
 from decent.run.weights.pretrained import read_model
 from model import GPT
 from tests.support.checkpoints import run_in, saved_states
-from tests.support.faults import at_call, is_rank
+from tests.support.faults.disks import LACKS_INITIAL_MODEL
 from tests.support.friends import Friends
 from tests.support.front_files import run_copies
 from tests.support.launcher import CONTEXT_LENGTH, VOCAB_SIZE, assert_refused
@@ -62,7 +62,7 @@ def assert_keeps_positions(run, base):
 )
 def test_positions_survive_training_and_a_resume_although_a_rank_lacks_the_model(launcher, tmp_path, base, options, n):
     options = (f"init_from={base}", *options.split())
-    lacks_model = at_call(1, "run.initial_weights.load_first_weights_", "raise OSError", when=is_rank(1))
+    lacks_model = LACKS_INITIAL_MODEL.on_rank(1)
     run = run_in(tmp_path, launcher, *options, "train.n_steps=6", n=n, first=lacks_model, code=0)
     assert any(f"first {CONTEXT_LENGTH} of the model's {N_POSITIONS} positions" in line for line in run.log)
     assert_keeps_positions(run, base)
@@ -114,9 +114,9 @@ def test_old_front_files_cut_the_context_and_say_so(launcher, tmp_path, base, ol
     for name in ("train.py", *old_files.split()):
         shutil.copy(FILES / "c57b9ca" / name, tmp_path)
     options = (f"init_from={base}", f"log_dir={tmp_path}/log", "log.run_name=run")
-    assert f"keeps only {CONTEXT_LENGTH}" in run_copies(launcher, tmp_path, *options, code=0).errors[0]
+    assert f"keeps only {CONTEXT_LENGTH}" in run_copies(launcher, tmp_path, *options, code=0).stderr[0]
 
     if "config.py" in old_files:  # These runs' files are those of earlier versions, which today's program resumes.
-        assert "Resumed from" in run_in(tmp_path / "log", launcher, *options, "train.n_steps=14", code=0).errors[0]
+        assert "Resumed from" in run_in(tmp_path / "log", launcher, *options, "train.n_steps=14", code=0).stderr[0]
     for source in ("log/run", "log/run/checkpoint"):
         assert len(positions_of(tmp_path / source)) == CONTEXT_LENGTH

@@ -1,51 +1,55 @@
 """A machine that is far slower than the others, as a CPU beside GPUs is. Its delays are sleeps."""
 
 import re
+import sys
+import time
 
 import numpy as np
 import pytest
 
-from tests.support.faults import on_rank, slow_forward
+from model import GPT
+from optim import AccumAdamW
+from tests.support.faults.peers import name_hosts
+from tests.support.faults.speed import slow_forward
+from tests.support.injection import inject, replacing
 
 pytestmark = pytest.mark.extended
 
-NAME_HOSTS = 'import os, socket\nsocket.gethostname = lambda: "host" + os.environ["RANK"]\n'
 
-REPORT_EVALUATED_SEQUENCES = """
-import sys, model
-def forward(self, idx, *args, original=model.GPT.forward):
-    if not self.training:
-        print("evaluates", len(idx), file=sys.stderr)
-    return original(self, idx, *args)
-model.GPT.forward = forward
-"""
+def report_evaluated_sequences():
+    @replacing(GPT, "forward")
+    def forward(original, gpt, idx, *args):
+        if not gpt.training:
+            print("evaluates", len(idx), file=sys.stderr)
+        return original(gpt, idx, *args)
 
 
-def slow_optimizer(seconds):
-    return f"""
-import time, optim
-def step(self, *args, original=optim.AccumAdamW._step_):
-    time.sleep({seconds} * len(args[0]["params"]))
-    return original(self, *args)
-optim.AccumAdamW._step_ = step
-"""
+def slow_optimizer(*, parameter_s):
+    @replacing(AccumAdamW, "_step_")
+    def step(original, optimizer, group, *args):
+        time.sleep(parameter_s * len(group["params"]))
+        return original(optimizer, group, *args)
 
 
 def test_evaluation_is_split_by_the_shares_and_measures_the_same_loss(launcher):
     keys = ("train.backend=pytorchddp", "train.micro_batch_size=4", "train.n_steps=5", "log.eval_steps=3")
-    run = launcher.run(*keys, "train.shares=[7,1]", n=2, first=REPORT_EVALUATED_SEQUENCES, code=0)
+    run = launcher.run(*keys, "train.shares=[7,1]", n=2, first=inject(report_evaluated_sequences), code=0)
 
-    fast, slow = (re.findall(r"evaluates (\d+)", errors) for errors in run.errors)
+    fast, slow = (re.findall(r"evaluates (\d+)", stderr) for stderr in run.stderr)
     n_global_batches = 2 * 3  # of both splits
     assert fast == ["4", "4"] * n_global_batches  # The slow rank does not lower this one's micro-batch size.
     assert slow == ["1"] * n_global_batches
     np.testing.assert_allclose(run.losses, launcher.compare_with(*keys).losses, rtol=1e-5)
 
 
-@pytest.mark.parametrize("delay", [slow_forward(sequence_s=0.2), slow_optimizer(0.03)], ids=["forward", "optimizer"])
+@pytest.mark.parametrize(
+    "delay",
+    [inject(slow_forward, sequence_s=0.2), inject(slow_optimizer, parameter_s=0.03)],
+    ids=["forward", "optimizer"],
+)
 def test_every_log_names_the_machine_that_slows_the_run(launcher, tmp_path, delay):
     log_dirs = [tmp_path / "fast", tmp_path / "slow"]
-    first = NAME_HOSTS + on_rank(1, delay)
+    first = inject(name_hosts) + delay.on_rank(1)
     launcher.run("train.shares=auto", "train.n_steps=3", n=2, nodes=2, log_dirs=log_dirs, first=first, code=0)
 
     for log_dir in log_dirs:

@@ -3,14 +3,16 @@
 import json
 import re
 import shutil
+import sys
 
 import pytest
+from torch.optim.optimizer import register_optimizer_step_post_hook
 
-from tests.support.ailments import on_ranks, simulate_compute
 from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
-from tests.support.faults import as_source
+from tests.support.faults.speed import simulate_compute
 from tests.support.friends import Friends
-from tests.support.samples import FILES, write_corpus
+from tests.support.injection import inject
+from tests.support.samples import FILES, write_sample_corpus
 
 pytestmark = pytest.mark.extended
 
@@ -36,14 +38,10 @@ def test_factor_of_two_equals_twice_the_rate_with_half_the_decay(launcher, optim
 
     assert_equal(models(scaled), models(by_hand))
     assert [2 * metrics["lr"] for metrics in scaled.metrics] == [metrics["lr"] for metrics in by_hand.metrics]
-    assert "Step scale: updates are 2 times as long" in scaled.errors[0]
+    assert "Step scale: updates are 2 times as long" in scaled.stderr[0]
 
 
 def halve_the_decay_in_every_step():
-    import sys
-
-    from torch.optim.optimizer import register_optimizer_step_post_hook
-
     def halve(optimizer, *_):
         print(f"decay={max(group['weight_decay'] for group in optimizer.param_groups)}", file=sys.stderr)
         for group in optimizer.param_groups:
@@ -55,7 +53,7 @@ def halve_the_decay_in_every_step():
 @pytest.mark.parametrize("factor", [1, 1.41])
 def test_optimizer_keeps_its_changes_to_its_own_groups(launcher, factor):
     keys = (f"train.step_scale={factor}", "train.optim.weight_decay=0.1", "train.n_steps=3")
-    screen = launcher.run(*keys, first=as_source(halve_the_decay_in_every_step), code=0).errors[0]
+    screen = launcher.run(*keys, first=inject(halve_the_decay_in_every_step), code=0).stderr[0]
     decays = [factor * float(decay) for decay in re.findall(r"^decay=(.*)", screen, re.MULTILINE)]
     assert decays == pytest.approx([0.1, 0.05, 0.025])
 
@@ -89,46 +87,46 @@ def test_auto_spares_the_token_embedding(launcher):
     ids=["alone", "ddp", "adamw", "blocking", "islands", "unequal", "gossip in 6", "streaming in 6", "in 16", "auto"],
 )
 def test_auto_follows_the_method_and_the_workers(launcher, keys, n, factor):
-    assert chosen_factors(launcher.run(*AUTO, *keys, n=n, code=0).errors[0]) == [factor]
+    assert chosen_factors(launcher.run(*AUTO, *keys, n=n, code=0).stderr[0]) == [factor]
 
 
 @pytest.mark.parametrize("keys", [(), (*STREAMING, "train.fragments=2")], ids=["gossip", "streaming"])
 def test_resume_is_exact_on_the_same_workers_and_follows_others(launcher, tmp_path, keys):
     keys = (*SAVING, *AUTO, *keys)
     whole = launcher.run(*keys, n=2, code=0)
-    assert chosen_factors(whole.errors[0]) == [1.19]
+    assert chosen_factors(whole.stderr[0]) == [1.19]
 
     resumed = run_in(rewind(whole, tmp_path / "same", to_step=5), launcher, *keys, n=2, code=0)
     assert_equal(saved_states(resumed), saved_states(whole))
 
     on_four = run_in(rewind(whole, tmp_path / "four", to_step=5), launcher, *keys, n=4, code=0)
-    assert chosen_factors(on_four.errors[0]) == [1.41]
+    assert chosen_factors(on_four.stderr[0]) == [1.41]
 
 
 @pytest.mark.linux
 def test_all_machines_follow_a_newcomer_and_a_new_split_under_join(launcher, tmp_path):
     keys = ("model.n_embd=32", "train.step_scale=auto", "train.shares=auto", "train.global_batch_size=21")
     friends = Friends(launcher, tmp_path, *keys)
-    equally_fast = on_ranks(range(2), simulate_compute)
+    equally_fast = inject(simulate_compute).on_rank(*range(2))
     friends.train("ab", until=4, first=equally_fast)
-    assert [chosen_factors(screen) for screen in friends.run.errors] == [[1.19]] * 2
+    assert [chosen_factors(screen) for screen in friends.run.stderr] == [[1.19]] * 2
 
-    friends.train("abc", until=20, first=equally_fast + on_ranks([2], simulate_compute, slow_steps=range(99)))
-    assert [chosen_factors(screen) for screen in friends.run.errors] == [[1.32, 1.22]] * 3
+    friends.train("abc", until=20, first=equally_fast + inject(simulate_compute, slow_steps=range(99)).on_rank(2))
+    assert [chosen_factors(screen) for screen in friends.run.stderr] == [[1.32, 1.22]] * 3
 
 
 @pytest.mark.parametrize("commit", ["cd65144", "7c383473"])
 def test_earlier_loop_says_that_it_cannot_scale(launcher, commit):
     run = launcher.run(*AUTO, n=2, train_py=FILES / commit / "train.py", code=2)
-    assert "train.step_scale = auto" in run.errors[0].splitlines()[-1]
+    assert "train.step_scale = auto" in run.stderr[0].splitlines()[-1]
     assert not (run.dir / "checkpoint").exists()
 
 
 def test_stored_run_resumes_to_its_loss(launcher, tmp_path):
-    write_corpus(tmp_path / "data")
+    write_sample_corpus(tmp_path / "data")
     run_dir = shutil.copytree(FILES / "b7a09e4f/run", tmp_path / "log/run")
     expected = json.loads((run_dir / "metrics.jsonl").read_text().splitlines()[-1])
 
     run = run_in(tmp_path / "log", launcher, f"data_dir={tmp_path}/data", config=run_dir / "config.toml", n=2, code=0)
-    assert "step-000000006: step 6" in run.errors[0]
+    assert "step-000000006: step 6" in run.stderr[0]
     assert run.metrics[-1]["val_loss"] == pytest.approx(expected["val_loss"], rel=1e-4)

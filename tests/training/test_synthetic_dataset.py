@@ -5,10 +5,12 @@ import re
 import numpy as np
 import pytest
 
+from data import loader
 from data.loader import TokenError, WindowDataset
 from data.vocabulary import OwnEncoding
 from scripts import sample
 from tests.support.checkpoints import assert_equal, rewind, run_in, saved_states
+from tests.support.injection import inject, replacing
 from tests.support.launcher import timeless
 
 pytestmark = pytest.mark.extended
@@ -26,10 +28,14 @@ class Sums(WindowDataset):
         return np.stack([a, b, (a + b) % 10], axis=1)
 
 
+def use_dataset(dataset_class):
+    @replacing(loader, "TokenDataset")
+    def open_dataset(_original, _data_dir, context_length, seed, _preload, **options):
+        return dataset_class(context_length, seed, **options)
+
+
 def test_synthetic_dataset_trains_and_resumes(launcher, tmp_path, capsys):
-    own = "lambda _, *args, **options: tests.training.test_synthetic_dataset.Sums(*args[:2], **options)"
-    first = f"import tests.training.test_synthetic_dataset; data.loader.TokenDataset = {own}"
-    options = {"n": 2, "code": 0, "first": first}
+    options = {"n": 2, "code": 0, "first": inject(use_dataset, Sums)}
     whole = launcher.run(*OPTIONS, **options)
     losses = [loss for pair in whole.losses for loss in pair]
     assert max(losses[-2:]) < min(losses[:2])  # on windows of both splits
@@ -48,15 +54,13 @@ class SumsWithOwnEvaluation(Sums):
 
 
 def test_an_override_of_evaluation_need_not_take_shares(launcher):
-    def losses(name, *overrides):
-        own = f"lambda _, *args, **options: tests.training.test_synthetic_dataset.{name}(*args[:2], **options)"
-        first = f"import tests.training.test_synthetic_dataset; data.loader.TokenDataset = {own}"
-        run = launcher.run(*OPTIONS[1:], *overrides, n=2, code=0, first=first)
+    def losses(dataset_class, *overrides):
+        run = launcher.run(*OPTIONS[1:], *overrides, n=2, code=0, first=inject(use_dataset, dataset_class))
         return [loss for pair in run.losses for loss in pair]
 
-    assert losses("SumsWithOwnEvaluation")
+    assert losses(SumsWithOwnEvaluation)
     unequal = "train.shares=[3, 1]"
-    assert losses("SumsWithOwnEvaluation", unequal) == pytest.approx(losses("Sums", unequal), abs=1e-5)
+    assert losses(SumsWithOwnEvaluation, unequal) == pytest.approx(losses(Sums, unequal), abs=1e-5)
 
 
 def test_identity_depends_on_the_windows_but_not_on_the_seed(monkeypatch):

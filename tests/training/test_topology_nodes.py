@@ -39,7 +39,7 @@ def test_layouts_give_the_same_workers_and_continue_each_other(launcher, tmp_pat
     log_dir = rewind(uninterrupted[first], tmp_path, to_step=5)
     resumed = run_in(log_dir, launcher, *overrides, n=8, nodes=n_machines, code=0)
 
-    assert "Resumed from" in resumed.errors[0]
+    assert "Resumed from" in resumed.stderr[0]
     assert_same_workers(resumed, uninterrupted[first])
 
 
@@ -73,7 +73,7 @@ def test_each_machine_keeps_its_files_when_a_node_spans_several(launcher, tmp_pa
 def test_other_backends_ignore_the_key(launcher, method):
     run = launcher.run(*method.split(), "train.topology_node_size=3", n=2)
     assert timeless(run) == timeless(launcher.run(*method.split(), n=2))
-    assert "ignores train.topology_node_size" in run.errors[0]
+    assert "ignores train.topology_node_size" in run.stderr[0]
 
 
 @pytest.mark.parametrize(
@@ -98,7 +98,7 @@ def test_train_py_that_ignores_the_key_is_refused(launcher, topology):
     overrides = (f"train.topology={topology}", "train.topology_node_size=1")
     run = launcher.run(*overrides, n=2, train_py=FILES / "c15d797/train.py", code=2)
 
-    last_line = run.errors[0].splitlines()[-1]
+    last_line = run.stderr[0].splitlines()[-1]
     assert "train.topology_node_size = 1" in last_line
     assert "local_world_size" in last_line
-    assert "Traceback" not in "".join(run.errors)
+    assert "Traceback" not in "".join(run.stderr)

@@ -4,7 +4,10 @@ import shutil
 
 import pytest
 
+from decent.run.checkpoint import manager
 from tests.support.checkpoints import SAVING, rewind, run_in, steps_saved
+from tests.support.faults.processes import set_attribute
+from tests.support.injection import inject
 
 IN_CHECKPOINT_DIRECTORY = [
     ".conda/envs/notes.txt",
@@ -62,7 +65,7 @@ def test_copied_and_linked_checkpoints_survive(launcher, finished, tmp_path):
 
 
 def test_checkpoints_by_the_timer_push_out_none_that_was_asked_for(launcher, tmp_path):
-    in_every_step = "decent.run.checkpoint.manager.LONGEST_S = 1e-6"
+    in_every_step = inject(set_attribute, manager, "LONGEST_S", 1e-6)
     options = ("log.checkpoint_interval=4", "log.keep_checkpoints=3")
     run_in(tmp_path, launcher, *options, first=in_every_step, code=0)
     assert steps_saved(tmp_path) == [4, 8, 12]
@@ -74,4 +77,4 @@ def test_dangling_link_is_named_with_its_target(launcher, tmp_path, link):
     (tmp_path / link).symlink_to(tmp_path / "scratch/purged")
 
     run = run_in(tmp_path / "log", launcher, code=2)
-    assert f"is a link to {tmp_path}/scratch/purged, which does not exist" in run.errors[0]
+    assert f"is a link to {tmp_path}/scratch/purged, which does not exist" in run.stderr[0]

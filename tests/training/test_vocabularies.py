@@ -186,7 +186,7 @@ def test_fine_tuned_run_keeps_the_tokenizer_of_the_initial_model(launcher, tmp_p
     prepare(Job(local_files([f"{tmp_path}/a.txt"], "text"), 1, encoding=encoding_of_model(str(model))), corpus)
     sizes = ("model.n_layers=2", "model.n_embd=8", "model.vocab_size=302", "train.n_steps=3")
     refused = launcher.run(f"init_from={model}", *sizes, code=2)
-    assert f" --tokenizer {model} --input FILES" in refused.errors[0]
+    assert f" --tokenizer {model} --input FILES" in refused.stderr[0]
     run = launcher.run(f"init_from={model}", f"data_dir={corpus}", *sizes, code=0)
     assert any("; train: " in line and " (tokenizer: own-" in line for line in run.log)
     shutil.rmtree(corpus)
@@ -376,7 +376,7 @@ def test_branch_and_resume_check_and_keep_the_tokenizer_of_their_source(launcher
     branch = (f"checkpoint={source.dir}", "train.n_steps=4")
     other = f"data_dir={corpora['other']}"
     for refused in (launcher.run(*branch, other, code=2), run_in(tmp_path / "log", launcher, other, code=2)):
-        assert f"--tokenizer {source.dir} " in refused.errors[0]
+        assert f"--tokenizer {source.dir} " in refused.stderr[0]
 
     continued = launcher.run(*branch, f"data_dir={corpora['plain']}", code=0)
     for run in (source, continued):

@@ -4,14 +4,17 @@ import signal
 
 import pytest
 
+from decent import DecentDP
+from decent.run.reporting import wandb_run
 from tests.support.checkpoints import run_in
-from tests.support.faults import as_source, at_call, send_signal
+from tests.support.faults.processes import send_signal, set_attribute
+from tests.support.injection import inject
 from tests.support.launcher import assert_refused, free_port
 from tests.support.wandb_server import logged_in_at, serve_wandb
 
 pytestmark = pytest.mark.extended
 
-IMPATIENT = "import decent.run.reporting.wandb_run as wandb_run; wandb_run.CONNECT_TIMEOUT_S = 1"
+IMPATIENT = inject(set_attribute, wandb_run, "CONNECT_TIMEOUT_S", 1)
 TRIAL = {"WANDB_SWEEP_ID": "sweep", "WANDB_RUN_ID": "trial"}
 
 
@@ -61,13 +64,15 @@ def test_new_run_with_a_rejected_key_is_refused(launcher, server):
 def test_trial_is_reported_as_finished_only_at_its_end(launcher, tmp_path, server, number, exit_code, is_preempted):
     arguments = ("log.wandb_log=true", f"log_dir={tmp_path}")
     env = logged_in_at(server.server_port) | TRIAL
-    launcher.run(*arguments, n=2, env=env, first=at_call(2, "DecentDP.mix", send_signal(number)), code=exit_code)
+    launcher.run(
+        *arguments, n=2, env=env, first=inject(send_signal, number).at_call(2, DecentDP, "mix"), code=exit_code
+    )
     assert any(server.reported("preempting")) == is_preempted
     assert server.reported("exitcode") == [128 + number]
 
     server.streamed.clear()
     resumed = launcher.run(*arguments, n=2, env=env, code=0)
-    assert "Resumed from" in resumed.errors[0]
+    assert "Resumed from" in resumed.stderr[0]
     assert not any(server.reported("preempting"))
     assert server.reported("exitcode") == [0]
 
@@ -82,7 +87,7 @@ def downgrade_wandb(*broken_functions):
 
 @pytest.mark.parametrize("broken_functions", [["login"], ["login", "init"]], ids=" and ".join)
 def test_old_wandb_is_named_and_does_not_stop_the_run(launcher, tmp_path, server, broken_functions):
-    first = as_source(downgrade_wandb, *broken_functions)
+    first = inject(downgrade_wandb, *broken_functions)
     run = run_in(tmp_path, launcher, "log.wandb_log=true", env=logged_in_at(server.server_port), first=first, code=0)
 
     [warning] = [line for line in run.log if "wandb 0.28.1" in line]

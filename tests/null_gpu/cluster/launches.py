@@ -14,6 +14,7 @@ from tests.null_gpu.cluster import values
 from tests.null_gpu.cluster.traces import find_faults, list_groups, read_traces
 from tests.null_gpu.driver import A100
 from tests.support.checkpoints import run_in, saved_states
+from tests.support.injection import NOTHING, inject
 from tests.support.launcher import ROOT, TRAIN_PY, Run
 
 GOSSIP = ROOT / "config/decent-gpt2-small.toml"
@@ -45,7 +46,7 @@ class Launch(NamedTuple):
 
 
 def launch(
-    launcher, place, config, *overrides, n=4, nodes=1, gpus, first="", codes=None, is_sound=True, train_py=TRAIN_PY
+    launcher, place, config, *overrides, n=4, nodes=1, gpus, first=NOTHING, codes=None, is_sound=True, train_py=TRAIN_PY
 ):
     """Train in place/run, or resume there, and check the exit codes and the traces.
 
@@ -70,7 +71,7 @@ def launch(
         n=n,
         nodes=nodes,
         env=environment,
-        first=f"from {__name__} import set_up_worker; set_up_worker({gpus})\n{first}",
+        first=inject(set_up_worker, gpus) + first,
         train_py=train_py,
         timeout_s=TIMEOUT_S,
     )
@@ -78,7 +79,7 @@ def launch(
     traces = read_traces(directory)
 
     if is_sound:
-        assert run.codes == (codes or [0] * n), "\n".join(run.errors)
+        assert run.codes == (codes or [0] * n), "\n".join(run.stderr)
         assert len(traces) == (n if gpus else 0)
         faults = find_faults(traces, is_cut_short=any(run.codes))
         assert not faults, "\n".join(faults)
@@ -86,7 +87,7 @@ def launch(
 
 
 @functools.cache
-def launch_on_cpus(launcher, config, *overrides, n=4, nodes=1, first=""):
+def launch_on_cpus(launcher, config, *overrides, n=4, nodes=1, first=NOTHING):
     """Return a reference run. Tests with the same arguments share it, so they must not modify it."""
     return launch(launcher, launcher.place(), config, *overrides, n=n, nodes=nodes, gpus=0, first=first)
 

@@ -1,41 +1,46 @@
 """The flight recorder of torch's NCCL backend can be dumped, and that costs no emergency checkpoint."""
 
-import pytest
+import os
+import time
 
+import pytest
+from torch.distributed import TCPStore
+
+from decent import DecentDP
 from tests.null_gpu.cluster.launches import GOSSIP, TIMEOUT_S, launch
 from tests.support.checkpoints import steps_saved
-from tests.support.faults import CRASH, at_call, on_rank
+from tests.support.faults.processes import CRASH, set_variables
+from tests.support.injection import inject
+from tests.support.launcher import wait_until
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(2 * TIMEOUT_S)]
 
-REQUESTS = {
-    # This is what torch's watchdog does after an error of NCCL.
-    "after an error": """
-from torch.distributed import TCPStore
-TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])).set("exception_dump", bytes(4))
-""",
-    # This is the command of docs/troubleshooting.md.
-    "through the pipes": """
-os.system("for pipe in nccl*.pipe; do echo 1 >$pipe; done")
-""",
-}
+
+def request_dump_after_an_error():
+    """This is what torch's watchdog does after an error of NCCL."""
+    store = TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+    store.set("exception_dump", bytes(4))
 
 
-@pytest.mark.parametrize("request_dump", REQUESTS.values(), ids=REQUESTS)
+def request_dump_through_the_pipes():
+    """This is the command of docs/troubleshooting.md."""
+    os.system("for pipe in nccl*.pipe; do echo 1 >$pipe; done")
+
+
+def wait_for_both_dumps(directory):
+    wait_until(lambda: sum(b"nccl:" in path.read_bytes() for path in directory.glob("dump*")) == 2)
+    time.sleep(2)
+
+
+@pytest.mark.parametrize("request_dump", [request_dump_after_an_error, request_dump_through_the_pipes])
 def test_all_ranks_dump_and_the_survivor_still_saves(cluster_launcher, tmp_path, request_dump):
-    variables = f"""
-import os
-os.environ["TORCH_NCCL_DEBUG_INFO_PIPE_FILE"] = "nccl"
-os.environ["TORCH_FR_DUMP_TEMP_FILE"] = "{tmp_path}/dump"
-"""
-    wait_for_dumps = f"""
-from pathlib import Path
-from tests.support.launcher import wait_until
-wait_until(lambda: sum(b"nccl:" in path.read_bytes() for path in Path("{tmp_path}").glob("dump*")) == 2)
-time.sleep(2)
-"""
+    variables = inject(
+        set_variables, TORCH_NCCL_DEBUG_INFO_PIPE_FILE="nccl", TORCH_FR_DUMP_TEMP_FILE=f"{tmp_path}/dump"
+    )
+
     # If the dumps do not appear, this rank exits with 1.
-    hang = on_rank(1, at_call(3, "DecentDP.mix", request_dump + wait_for_dumps + CRASH))
+    dump_and_crash = inject(request_dump) + inject(wait_for_both_dumps, tmp_path) + CRASH
+    hang = dump_and_crash.at_call(3, DecentDP, "mix").on_rank(1)
     launch(cluster_launcher, tmp_path, GOSSIP, n=2, gpus=2, first=variables + hang, codes=[1, 137])
 
     assert list(tmp_path.glob("run/checkpoint/step-*-left/index.json"))

@@ -5,18 +5,31 @@ import signal
 import pytest
 import torch
 
-from tests.null_gpu.cluster.launches import DDP, GOSSIP, ISLANDS, N_STEPS, TIMEOUT_S, launch, launch_on_cpus
+from decent import AllReduceDP, DecentDP
+from decent.gossip import exchange
+from decent.transport.background import CudaStream
+from tests.null_gpu.cluster.launches import (
+    DDP,
+    GOSSIP,
+    ISLANDS,
+    N_STEPS,
+    TIMEOUT_S,
+    launch,
+    launch_on_cpus,
+    sum_in_rank_order,
+)
 from tests.null_gpu.cluster.traces import find_faults
 from tests.support.checkpoints import assert_equal, steps_saved
-from tests.support.faults import CRASH, at_call, is_rank, send_signal
+from tests.support.faults.processes import CRASH, send_signal
+from tests.support.injection import current_rank, inject, replacing
 from tests.support.plain_train import LARGE_EPS, PLAIN_TRAIN_PY, assert_same_training
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(3 * TIMEOUT_S)]
 
-SUM_IN_RANK_ORDER = "from tests.null_gpu.cluster.launches import sum_in_rank_order; sum_in_rank_order()"
+
 TWO_BY_TWO = {"n": 4, "nodes": 2, "gpus": 2}
 BOTH_ARMS = pytest.mark.parametrize(
-    ("config", "backend"), [(GOSSIP, "DecentDP"), (DDP, "AllReduceDP")], ids=["gossip", "ddp"]
+    ("config", "backend"), [(GOSSIP, DecentDP), (DDP, AllReduceDP)], ids=["gossip", "ddp"]
 )
 
 
@@ -28,7 +41,7 @@ def assert_close(found, expected):
 
 @BOTH_ARMS
 def test_arm_gives_the_parameters_of_cpus_through_a_stop_and_a_resume(cluster_launcher, tmp_path, config, backend):
-    stop = at_call(4, f"{backend}.mix", send_signal(signal.SIGUSR1), when=is_rank(2))
+    stop = inject(send_signal, signal.SIGUSR1).at_call(4, backend, "mix").on_rank(2)
     launch(cluster_launcher, tmp_path, config, first=stop, **TWO_BY_TWO)
     assert 3 < steps_saved(tmp_path)[-1] < N_STEPS  # after an evaluation
 
@@ -48,9 +61,9 @@ def test_arm_gives_the_parameters_of_cpus_through_a_stop_and_a_resume(cluster_la
 def test_gossip_on_the_papers_sixteen_gpus_gives_the_parameters_of_cpus(cluster_launcher, tmp_path):
     one_period = ("train.n_steps=5", "log.eval_interval=5")
     on_gpus = launch(cluster_launcher, tmp_path, GOSSIP, *one_period, n=16, nodes=4, gpus=4)
-    on_cpus = launch_on_cpus(cluster_launcher, GOSSIP, *one_period, n=16, nodes=4, first=SUM_IN_RANK_ORDER)
+    on_cpus = launch_on_cpus(cluster_launcher, GOSSIP, *one_period, n=16, nodes=4, first=inject(sum_in_rank_order))
 
-    assert "alternating-exp-ring" in on_gpus.run.errors[0]
+    assert "alternating-exp-ring" in on_gpus.run.stderr[0]
     assert_close(on_gpus, on_cpus)
     assert_equal(on_gpus.parameters, on_cpus.parameters)
 
@@ -76,9 +89,9 @@ def test_islands_train_with_the_shipped_settings(cluster_launcher, tmp_path):
 
 @BOTH_ARMS
 def test_killed_rank_leads_to_an_emergency_checkpoint(cluster_launcher, tmp_path, config, backend):
-    kill = at_call(3, f"{backend}.mix", CRASH, when=is_rank(3))
+    kill = CRASH.at_call(3, backend, "mix").on_rank(3)
     run = launch(cluster_launcher, tmp_path, config, first=kill, codes=[1, 1, 1, 137], **TWO_BY_TWO).run
-    assert "rank 3" in run.errors[0].splitlines()[-1]
+    assert "rank 3" in run.stderr[0].splitlines()[-1]
 
     steps = steps_saved(tmp_path)
     assert set(steps) <= {2, 3, 4}
@@ -86,20 +99,29 @@ def test_killed_rank_leads_to_an_emergency_checkpoint(cluster_launcher, tmp_path
         assert len(steps) == 1
 
     resumed = launch(cluster_launcher, tmp_path, config, **TWO_BY_TWO).run
-    assert f"step-{max(steps):09d}" in resumed.errors[0]
+    assert f"step-{max(steps):09d}" in resumed.stderr[0]
     assert steps_saved(tmp_path)[-1] == N_STEPS
+
+
+def skip_the_wait_in_mix():
+    @replacing(CudaStream, "wait")
+    def wait(*_):
+        return 0.0
+
+
+def use_unequal_chunks():
+    exchange.MIN_CHUNK_NUMEL["nccl"] = 30720 + 1024 * current_rank()
 
 
 @pytest.mark.parametrize(
     ("bug", "fault"),
-    [
-        ("decent.transport.background.CudaStream.wait = lambda _: 0.0", "race on rank 0"),  # mix() does not wait.
-        ("decent.gossip.exchange.MIN_CHUNK_NUMEL['nccl'] = 30720 + 1024 * int(env['RANK'])", "mismatch"),
-    ],
+    [(skip_the_wait_in_mix, "race on rank 0"), (use_unequal_chunks, "mismatch")],
     ids=["race", "mismatch"],
 )
 def test_planted_bug_is_found(cluster_launcher, tmp_path, bug, fault):
-    planted = launch(cluster_launcher, tmp_path, GOSSIP, "train.n_steps=3", n=2, gpus=2, first=bug, is_sound=False)
+    planted = launch(
+        cluster_launcher, tmp_path, GOSSIP, "train.n_steps=3", n=2, gpus=2, first=inject(bug), is_sound=False
+    )
     assert any(line.startswith(fault) for line in find_faults(planted.traces, is_cut_short=True))
 
 

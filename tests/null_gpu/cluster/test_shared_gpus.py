@@ -2,12 +2,16 @@
 
 import re
 import signal
+import sys
 
 import pytest
+import torch
 
+from decent import DecentDP, World
 from tests.null_gpu.cluster.launches import DDP, GOSSIP, N_STEPS, TIMEOUT_S, launch, launch_on_cpus
 from tests.support.checkpoints import assert_equal, steps_saved
-from tests.support.faults import at_call, is_rank, send_signal
+from tests.support.faults.processes import send_signal, set_variables
+from tests.support.injection import inject
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(3 * TIMEOUT_S)]
 
@@ -19,16 +23,18 @@ METHODS = {
     "diloco": (DDP, "train.backend=diloco", "train.outer_every=3"),
     "streaming": (DDP, "train.backend=diloco", "train.streaming=true", "train.fragments=2"),
 }
-PRINT_GPU = """
-import sys, torch
-print("GPU", torch.cuda.current_device(), torch.cuda.get_per_process_memory_fraction(), file=sys.stderr)
-"""
-REPORT_GPU = at_call(1, "World.mean", PRINT_GPU)
+
+
+def print_gpu():
+    print("GPU", torch.cuda.current_device(), torch.cuda.get_per_process_memory_fraction(), file=sys.stderr)
+
+
+REPORT_GPU = inject(print_gpu).at_call(1, World, "mean")
 
 
 def read_gpus(run):
     """Return each worker's GPU, and the fraction of its memory that it may use, as REPORT_GPU has printed them."""
-    reports = [re.search(r"^GPU (\d) (\S+)$", error, re.MULTILINE) for error in run.errors]
+    reports = [re.search(r"^GPU (\d) (\S+)$", error, re.MULTILINE) for error in run.stderr]
     return [int(report[1]) for report in reports], [float(report[2]) for report in reports]
 
 
@@ -52,8 +58,8 @@ def test_four_workers_on_fewer_gpus_give_the_parameters_of_cpus(cluster_launcher
     assert devices == placement
     assert fractions == [pytest.approx(1 / placement.count(0) - 0.02, abs=0.008)] * 4
 
-    assert f"4 workers take turns on {gpus}," in shared.run.errors[0]
-    assert "not its speed" in shared.run.errors[0]
+    assert f"4 workers take turns on {gpus}," in shared.run.stderr[0]
+    assert "not its speed" in shared.run.stderr[0]
 
 
 def test_mfu_counts_each_gpu_once(cluster_launcher, tmp_path):
@@ -65,7 +71,7 @@ def test_mfu_counts_each_gpu_once(cluster_launcher, tmp_path):
 
 
 def test_run_keeps_every_workers_state_between_shared_and_separate_gpus(cluster_launcher, tmp_path):
-    stop = at_call(1, "DecentDP.mix", send_signal(signal.SIGUSR1), when=is_rank(0))
+    stop = inject(send_signal, signal.SIGUSR1).at_call(1, DecentDP, "mix").on_rank(0)
     launch(cluster_launcher, tmp_path, *METHODS["gossip"], SHARE, gpus=1, first=stop)
     separate = launch(cluster_launcher, tmp_path, GOSSIP, nodes=2, gpus=2, first=stop)
     assert separate.nccl_calls
@@ -80,14 +86,14 @@ def test_key_changes_nothing_if_each_worker_has_a_gpu(cluster_launcher, tmp_path
     separate = launch(cluster_launcher, tmp_path, GOSSIP, SHARE, "train.n_steps=3", n=2, gpus=2, first=REPORT_GPU)
     assert separate.nccl_calls
     assert read_gpus(separate.run) == ([0, 1], [1, 1])
-    assert "Shared GPUs" not in separate.run.errors[0]
+    assert "Shared GPUs" not in separate.run.stderr[0]
 
 
 def test_one_node_that_shares_makes_all_communicate_through_the_host(cluster_launcher, tmp_path):
-    hide_a_gpu = "if int(env['RANK']) >= 2: os.environ['CUDA_VISIBLE_DEVICES'] = '0'"
+    hide_a_gpu = inject(set_variables, CUDA_VISIBLE_DEVICES="0").on_rank(2, 3)
     mixed = launch(cluster_launcher, tmp_path, GOSSIP, SHARE, "train.n_steps=3", nodes=2, gpus=2, first=hide_a_gpu)
     assert mixed.nccl_calls == []
-    assert "4 workers take turns on 3," in mixed.run.errors[0]
+    assert "4 workers take turns on 3," in mixed.run.stderr[0]
 
 
 @pytest.mark.parametrize("gpus", [1, 2])

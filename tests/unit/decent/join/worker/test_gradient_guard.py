@@ -1,4 +1,4 @@
-"""decent/join/worker/gradient_guard.py. tests/training/test_unwell_machines.py tests it in whole runs."""
+"""decent/join/worker/gradient_guard.py. tests/training/test_slow_and_faulty_workers.py tests it in whole runs."""
 
 import copy
 

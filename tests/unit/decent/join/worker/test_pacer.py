@@ -1,4 +1,4 @@
-"""decent/join/worker/pacer.py: when the batch is split anew. tests/training/test_unwell_machines.py has whole runs."""
+"""decent/join/worker/pacer.py: when the batch is split anew. test_slow_and_faulty_workers.py has whole runs."""
 
 import random
 

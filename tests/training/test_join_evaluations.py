@@ -1,45 +1,53 @@
 """A `decent join` run on slow links, to its end: what is scored, what a restart prints, and who gets the model."""
 
+import atexit
 import shutil
 import signal
+import sys
 
 import pytest
 import torch
 
+from decent import DecentDP
 from decent.join.attempt import Attempt, Ending
 from decent.ranks.launch import Notes
 from decent.run.checkpoint.storage import read_index
+from decent.run.job import Run
 from decent.run.weights.pretrained import read_model
 from scripts.common.run_files import read_run
 from tests.support.checkpoints import assert_equal
-from tests.support.faults import at_call, fill_disk, is_rank, send_signal
+from tests.support.faults.disks import fill_disk
+from tests.support.faults.processes import send_signal
+from tests.support.faults.speed import report_link
 from tests.support.friends import KEYS_BY_SCORED_MODEL, SLOW_LINK, Friends, disk
-from tests.support.samples import FILES, write_corpus
+from tests.support.injection import NOTHING, inject, replacing
+from tests.support.samples import FILES, write_sample_corpus
 
 pytestmark = [pytest.mark.extended, pytest.mark.fault, pytest.mark.linux]
 
-# The last evaluation comes out worst, so that an earlier one is the best.
-SPOIL_THE_MEAN = """
-import decent.run.job
-def save_if_best(run, step, loss, original=decent.run.job.Run.save_if_best):
-    original(run, step, loss + (step == run.cfg.train.n_steps))
-decent.run.job.Run.save_if_best = save_if_best
-"""
+
+def spoil_last_evaluation():
+    """Make the last evaluation the worst, so that an earlier one is the best."""
+
+    @replacing(Run, "save_if_best")
+    def save_if_best(original, run, step, loss):
+        is_last = step == run.cfg.train.n_steps
+        original(run, step, loss + 1 if is_last else loss)
 
 
 @pytest.mark.parametrize("scored", KEYS_BY_SCORED_MODEL)
 def test_evaluations_score_what_the_machines_hold_and_all_end_with_the_first_ones_model(launcher, tmp_path, scored):
     keys = (*KEYS_BY_SCORED_MODEL[scored], "log.eval_interval=3", "train.shares=equal")
     fast = Friends(launcher, tmp_path / "fast", *keys)
-    fast.train("abc", until=9, first=SLOW_LINK.replace("2e4", "1e12"))
+    fast.train("abc", until=9, first=inject(report_link, bytes_per_s=1e12))
     slow = Friends(launcher, tmp_path / "slow", *keys)
-    slow.train("abc", until=9, first=SLOW_LINK + SPOIL_THE_MEAN)
+    slow.train("abc", until=9, first=SLOW_LINK + inject(spoil_last_evaluation))
 
     expected, _ = disk(fast, "a")
     metrics, best = disk(slow, "a")
     assert [record["scored"] for record in expected] == ["mean"] * 3
     assert [record["scored"] for record in metrics] == [scored, scored, "mean"]
-    assert "From step 3 on, evaluations score" in slow.run.errors[1]
+    assert "From step 3 on, evaluations score" in slow.run.stderr[1]
 
     # Scoring another model does not disturb the training. Only the last mean is rounded differently.
     for machine in "abc":
@@ -55,12 +63,12 @@ def test_evaluations_score_what_the_machines_hold_and_all_end_with_the_first_one
     assert is_own_replica == (scored == "replicas")
     for machine in "bc":
         assert_equal(disk(slow, machine)[1], best)
-    assert ("Sending the run's best model" in slow.run.errors[0]) == (scored == "replicas")
+    assert ("Sending the run's best model" in slow.run.stderr[0]) == (scored == "replicas")
 
 
 def test_evaluation_that_may_stop_the_run_early_takes_the_mean(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, "log.eval_interval=2", "train.patience=2", "train.lr_schedule.lr=0")
-    friends.train("ab", until=20, first=SLOW_LINK.replace("2e4", "2e5"))
+    friends.train("ab", until=20, first=inject(report_link, bytes_per_s=2e5))
     metrics, _ = disk(friends, "b")
     assert metrics[-1]["step"] < 20
     assert (metrics[-2]["scored"], metrics[-1]["scored"]) == ("replicas", "mean")
@@ -72,23 +80,23 @@ def test_loop_of_c57b9ca_still_puts_off_its_evaluations(launcher, tmp_path):
     friends.train("ab", until=9, first=SLOW_LINK, train_py=FILES / "c57b9ca/train.py")
     metrics, _ = disk(friends, "b")
     assert [(record["step"], record["scored"]) for record in metrics] == [(9, "mean")]
-    assert "the evaluation interval is" in friends.run.errors[0]
+    assert "the evaluation interval is" in friends.run.stderr[0]
 
 
 def test_machine_that_missed_the_end_gets_the_model_and_a_restart_repeats_no_setting(launcher, tmp_path):
     friends = Friends(launcher, tmp_path)
     friends.train("ab", until=3)
-    assert "Optimizer: " in friends.run.errors[0]
+    assert "Optimizer: " in friends.run.stderr[0]
 
     friends.train("a", until=20)
-    output = friends.run.errors[0]
+    output = friends.run.stderr[0]
     assert [label for label in ("Optimizer: ", "Parameters: ", "Global batch: ") if label in output] == []
     assert "Per rank: batch size 12" in output
     assert "Length: 20 steps" in output
 
     friends.train("ab", until=20)
     assert_equal(disk(friends, "b"), disk(friends, "a"))
-    assert friends.run.errors[1].splitlines()[-1].endswith(f"sample {tmp_path}/b/ours")
+    assert friends.run.stderr[1].splitlines()[-1].endswith(f"sample {tmp_path}/b/ours")
 
     # Its disk now tells that the run has finished, also if it takes the run over.
     [started] = friends.train("b", until=20)
@@ -96,19 +104,19 @@ def test_machine_that_missed_the_end_gets_the_model_and_a_restart_repeats_no_set
 
 
 def test_sigusr1_does_not_pass_for_the_end_of_the_run(launcher, tmp_path):
-    first = at_call(2, "DecentDP.mix", send_signal(signal.SIGUSR1), when=is_rank(1))
+    first = inject(send_signal, signal.SIGUSR1).at_call(2, DecentDP, "mix").on_rank(1)
     Friends(launcher, tmp_path).train("ab", until=50, first=first, code=128 + signal.SIGUSR1)
 
 
 def test_full_disk_at_the_end_fails_only_its_own_machine(launcher, tmp_path):
     friends = Friends(launcher, tmp_path, "log.eval_interval=2")
-    friends.train("ab", until=4, first=at_call(4, "DecentDP.mix", fill_disk(max_file_bytes=10**5), when=is_rank(1)))
+    friends.train("ab", until=4, first=inject(fill_disk, max_file_bytes=10**5).at_call(4, DecentDP, "mix").on_rank(1))
     endings = [Attempt(Notes(tmp_path / machine / "notes")).outcome.ending for machine in "ab"]
     assert endings == [Ending.FINISHED, Ending.LACKS_RESULT]
-    assert "was not saved to" in friends.run.errors[1].splitlines()[-1]
+    assert "was not saved to" in friends.run.stderr[1].splitlines()[-1]
     assert (tmp_path / "b/notes/lacks_result").stat().st_size == 0  # A full disk has room for it.
     assert [disk(friends, machine)[1]["step"] for machine in "ab"] == [4, 2]
-    assert "To generate text" in friends.run.errors[0].splitlines()[-1]
+    assert "To generate text" in friends.run.stderr[0].splitlines()[-1]
 
 
 def test_steps_that_are_replaced_get_a_warning_on_all_machines(launcher, tmp_path):
@@ -119,14 +127,14 @@ def test_steps_that_are_replaced_get_a_warning_on_all_machines(launcher, tmp_pat
     friends.train("a", until=30)
 
     friends.train("abc", until=31)
-    for output in friends.run.errors:
+    for output in friends.run.stderr:
         [warning] = [line for line in output.splitlines() if "are replaced" in line]
         assert "Steps 4 to 16," in warning
 
 
 def test_disks_that_3c6701d_left_open_and_resume(launcher, tmp_path):
     shutil.copytree(FILES / "3c6701d", tmp_path, dirs_exist_ok=True)
-    write_corpus(tmp_path / "data")
+    write_sample_corpus(tmp_path / "data")
     run_dir = tmp_path / "b/ours"
     model = read_model(run_dir)
     assert "step 6, validation loss 3.3933 (one worker's replica" in model.description
@@ -141,13 +149,15 @@ def test_disks_that_3c6701d_left_open_and_resume(launcher, tmp_path):
     assert list(read_index(run_dir / "checkpoint/step-000000009").about["ancestry"].values()) == [0, 4, 8, 9]
 
 
-COUNT_GRAPHS = """
-import atexit, sys, torch
-from torch._dynamo.testing import CompileCounter
-counter = CompileCounter()
-torch.compile = lambda function, original=torch.compile, **options: original(function, backend=counter, **options)
-atexit.register(lambda: print(counter.frame_count, "graphs", file=sys.stderr))
-"""
+def count_graphs():
+    from torch._dynamo.testing import CompileCounter
+
+    counter = CompileCounter()
+    atexit.register(lambda: print(counter.frame_count, "graphs", file=sys.stderr))
+
+    @replacing(torch, "compile")
+    def compile_counting(original, function, **options):
+        return original(function, backend=counter, **options)
 
 
 @pytest.mark.slow
@@ -158,9 +168,10 @@ def test_batches_of_any_size_share_one_graph_and_train_as_without_compilation(la
     losses = []
     for compiles in ("false", "true"):
         friends = Friends(launcher, tmp_path / compiles, *keys, f"train.compile={compiles}", "model.n_embd=16")
-        friends.train("ab", until=3, workers=workers, first=COUNT_GRAPHS, timeout_s=200)
+        first = inject(count_graphs) if compiles == "true" else NOTHING
+        friends.train("ab", until=3, workers=workers, first=first, timeout_s=200)
         losses.append(disk(friends, "a")[0][-1]["val_loss"])
 
     # One is the test of the compiler, one is for training, and one for evaluating.
-    assert [output.splitlines()[-1] for output in friends.run.errors] == ["3 graphs"] * 2 * workers
+    assert [output.splitlines()[-1] for output in friends.run.stderr] == ["3 graphs"] * 2 * workers
     assert losses[1] == pytest.approx(losses[0], rel=1e-3)

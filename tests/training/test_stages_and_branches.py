@@ -3,6 +3,7 @@
 import re
 import shutil
 import textwrap
+import time
 import tomllib
 from collections import Counter
 from dataclasses import replace
@@ -13,12 +14,17 @@ import tomli_w
 import torch
 
 from config import load_config
+from decent import DecentDP
+from decent.run.checkpoint.manager import Checkpoints
 from decent.run.checkpoint.storage import list_checkpoints, read_index
+from model import GPT
 from scripts import plot
 from tests.support.checkpoints import assert_equal, rewind, run_in, saved_states, steps_saved
-from tests.support.faults import CRASH, at_call, is_rank
+from tests.support.faults.processes import CRASH
+from tests.support.forward_hooks import around_model
+from tests.support.injection import arm, inject, replacing
 from tests.support.launcher import BATCH_SIZE, CONTEXT_LENGTH, ROOT, STILL, VOCAB_SIZE, assert_refused, timeless
-from tests.support.samples import FILES, write_corpus
+from tests.support.samples import FILES, write_sample_corpus
 
 pytestmark = pytest.mark.extended
 
@@ -26,15 +32,16 @@ TOKENS_PER_STEP = BATCH_SIZE * CONTEXT_LENGTH
 SEQUENCES_PER_EPOCH = 12 * BATCH_SIZE  # of the `distinct` dataset, so the launcher's 12 steps are one epoch
 EPOCHS = "train.sampling=epochs"
 
-# Prints every sequence that the model is trained on.
-PRINT_SEQUENCES = """
-import model
-def forward(self, x, *args, usual=model.GPT.forward):
-    if self.training:
-        print(*x.tolist(), sep="\\n", flush=True)
-    return usual(self, x, *args)
-model.GPT.forward = forward
-"""
+
+def print_trained_sequences():
+    @replacing(GPT, "forward")
+    def forward(original, gpt, x, *args):
+        if gpt.training:
+            print(*x.tolist(), sep="\n", flush=True)
+        return original(gpt, x, *args)
+
+
+CRASH_AFTER_PENDING_WRITES = (inject(time.sleep, 0.3) + CRASH).at_call(2, DecentDP, "mix")
 
 
 def write_dataset(folder, seed):
@@ -53,13 +60,13 @@ def distinct(tmp_path_factory):
 
 def train_and_watch(launcher, log_dir, *overrides, **options):
     """Train in log_dir/run, and return the sequences that all ranks have read."""
-    run = launcher.run(f"log_dir={log_dir}", "log.run_name=run", *overrides, first=PRINT_SEQUENCES, code=0, **options)
-    outputs = sorted(run.log_dir.parent.glob("rank*.out"))
-    return [line for path in outputs for line in path.read_text().splitlines()]
+    first = inject(print_trained_sequences)
+    run = launcher.run(f"log_dir={log_dir}", "log.run_name=run", *overrides, first=first, code=0, **options)
+    return "".join(run.stdout).splitlines()
 
 
 def lines_with(text, run):
-    return [line for line in run.errors[0].splitlines() if text in line]
+    return [line for line in run.stderr[0].splitlines() if text in line]
 
 
 # --- Epochs and the length of a run ---
@@ -108,7 +115,7 @@ def test_tokens_are_counted_from_the_checkpoint_that_is_loaded(launcher, tmp_pat
         run_in(tmp_path, launcher, "train.n_steps=10", n=2, code=0)
         (tmp_path / "run/checkpoint/step-000000010/worker-00001.pt").write_bytes(b"")
     else:
-        run_in(tmp_path, launcher, n=2, first=at_call(10, "DecentDP.mix", CRASH, when=is_rank(1)))
+        run_in(tmp_path, launcher, n=2, first=CRASH.at_call(10, DecentDP, "mix").on_rank(1))
         assert list(tmp_path.glob("run/checkpoint/*-left"))
 
     budget = 5 * TOKENS_PER_STEP + 3 * 4 * TOKENS_PER_STEP
@@ -131,7 +138,7 @@ def test_too_few_tokens_are_refused(launcher, max_tokens, message):
 
 @pytest.mark.parametrize("is_branch", [False, True])
 def test_old_run_keeps_its_sampling_and_codec_and_counts_its_tokens(launcher, tmp_path, is_branch):
-    write_corpus(tmp_path / "data")
+    write_sample_corpus(tmp_path / "data")
 
     def resume(name, *overrides):
         old_run = shutil.copytree(FILES / "124a4db/int8", tmp_path / name / ("old" if is_branch else "log/run"))
@@ -171,7 +178,7 @@ def test_third_stage_finishes_the_epoch_that_the_second_began(launcher, distinct
 def test_failed_attempt_leaves_nothing_in_the_records_of_the_next(launcher, distinct, tmp_path, source):
     """The first attempt evaluates the source on an easier dataset, and dies before its first checkpoint."""
     options = (f"{source}={launcher.compare_with().dir}", "train.n_steps=16")
-    run_in(tmp_path, launcher, *options, first=at_call(2, "DecentDP.mix", "time.sleep(0.3); os._exit(137)"), code=137)
+    run_in(tmp_path, launcher, *options, first=CRASH_AFTER_PENDING_WRITES, code=137)
     assert (tmp_path / "run/best_model.pth").exists()
 
     retried = run_in(tmp_path, launcher, *options, distinct, code=0)
@@ -182,17 +189,16 @@ def test_failed_attempt_leaves_nothing_in_the_records_of_the_next(launcher, dist
 
 def test_second_attempt_from_another_model_resumes_after_a_lost_worker(launcher, tmp_path):
     source = launcher.compare_with().dir
-    crash = at_call(2, "DecentDP.mix", "time.sleep(0.3); os._exit(137)")
-    run_in(tmp_path, launcher, f"init_from={source}", first=crash, code=137)
+    run_in(tmp_path, launcher, f"init_from={source}", first=CRASH_AFTER_PENDING_WRITES, code=137)
 
     options = (f"init_from={source}/checkpoint", "log.checkpoint_interval=100")
-    run_in(tmp_path, launcher, *options, n=2, first=at_call(4, "DecentDP.mix", CRASH, when=is_rank(1)))
+    run_in(tmp_path, launcher, *options, n=2, first=CRASH.at_call(4, DecentDP, "mix").on_rank(1))
     assert lines_with("Resumed from", run_in(tmp_path, launcher, *options, n=2, code=0))
 
 
 def test_start_that_fails_before_training_leaves_the_best_model_alone(launcher, tmp_path):
     run_in(tmp_path, launcher, code=0)
-    run_in(tmp_path, launcher, "log.eval_steps=3", first=at_call(1, "Checkpoints.load", CRASH), code=137)
+    run_in(tmp_path, launcher, "log.eval_steps=3", first=CRASH.at_call(1, Checkpoints, "load"), code=137)
     assert [path.name for path in tmp_path.glob("run/*.pth")] == ["best_model.pth"]
 
     # Nor does a finished run replace one that the user has moved away.
@@ -210,8 +216,7 @@ def test_run_of_another_name_on_one_node_is_not_the_origin(launcher, tmp_path):
 def test_best_model_of_an_attempt_on_other_data_is_not_the_one_to_beat(launcher, distinct, tmp_path):
     """That attempt saves no checkpoint, so only best_model.pth itself tells on which data it was evaluated."""
     run_in(tmp_path, launcher, distinct, code=0)
-    die = at_call(2, "DecentDP.mix", "time.sleep(0.3); os._exit(137)")
-    run_in(tmp_path, launcher, "train.n_steps=20", first=die, code=137)
+    run_in(tmp_path, launcher, "train.n_steps=20", first=CRASH_AFTER_PENDING_WRITES, code=137)
 
     run = run_in(tmp_path, launcher, distinct, "train.n_steps=20", code=0)
     best = torch.load(run.dir / "best_model.pth", weights_only=True)
@@ -304,8 +309,8 @@ def test_log_warns_when_a_larger_batch_changes_the_evaluation(launcher, tmp_path
     run_in(tmp_path, launcher, *keys, "train.n_steps=5", code=0)
     run = run_in(tmp_path, launcher, *keys, "train.n_steps=7", "train.global_batch_size=16", code=0)
 
-    assert re.findall(r"(\w+) are not comparable with those from step 5 on", run.errors[0]) == losses.split()
-    assert ("was renamed to best_model-step-5.pth" in run.errors[0]) == ("val_loss" in losses)
+    assert re.findall(r"(\w+) are not comparable with those from step 5 on", run.stderr[0]) == losses.split()
+    assert ("was renamed to best_model-step-5.pth" in run.stderr[0]) == ("val_loss" in losses)
     assert [metrics["val_sequences"] for metrics in run.metrics] == ([63, 63] if keys else [16, 32])
 
 
@@ -316,8 +321,8 @@ def test_log_warns_only_of_the_split_that_has_changed_even_at_the_same_size(laun
     np.fromfile(data_dir / f"{split}.bin", "<u2")[::-1].tofile(data_dir / f"{split}.bin")
     run = run_in(tmp_path / "log", launcher, f"data_dir={data_dir}", "train.n_steps=7", code=0)
 
-    assert re.findall(r"(\w+) are not comparable with those from step 5 on", run.errors[0]) == [f"{split}_loss"]
-    assert ("was renamed to best_model-step-5.pth" in run.errors[0]) == (split == "val")
+    assert re.findall(r"(\w+) are not comparable with those from step 5 on", run.stderr[0]) == [f"{split}_loss"]
+    assert ("was renamed to best_model-step-5.pth" in run.stderr[0]) == (split == "val")
 
 
 @pytest.mark.parametrize("has_other_data", [False, True])
@@ -367,19 +372,25 @@ def test_explosion_is_reported_and_its_way_back_works(launcher, tmp_path, n, key
     assert 12 in steps_saved(tmp_path)
     assert steps_saved(tmp_path)[-1] == 40
 
-    [way_back] = set(re.findall(r"checkpoint=\S+", exploded.errors[0]))  # The closing lines repeat it.
+    [way_back] = set(re.findall(r"checkpoint=\S+", exploded.stderr[0]))  # The closing lines repeat it.
     branch = launcher.run(way_back, "train.n_steps=20", n=n, code=0)
     assert branch.metrics[-1]["val_loss"] < exploded.metrics[0]["val_loss"]
 
 
+def raise_loss_after_step_10():
+    strike = arm()
+
+    def raise_loss(step, loss):
+        if step <= 10:
+            return loss
+        strike()
+        return loss + 9
+
+    around_model(after=raise_loss)
+
+
 def test_checkpoint_is_marked_as_elevated_if_the_loss_of_any_rank_is(launcher):
-    high_loss_on_rank_1 = """
-import model
-def forward(self, *args, usual=model.GPT.forward, calls=iter(range(1, 999))):
-    logits, loss = usual(self, *args)
-    return logits, loss + 9 * (self.training and env["RANK"] == "1" and next(calls) > 10)
-model.GPT.forward = forward
-"""
+    high_loss_on_rank_1 = inject(raise_loss_after_step_10).on_rank(1)
     run = launcher.run("log.keep_checkpoints=9", n=2, first=high_loss_on_rank_1, code=0)
     assert [read_index(path).about["loss_is_elevated"] for path in list_checkpoints(run.dir)] == [False, False, True]
 
@@ -414,7 +425,7 @@ def test_branch_off_an_exploded_checkpoint_names_a_sound_one(launcher, tmp_path)
     run_in(tmp_path, launcher, code=0)
     exploded = run_in(tmp_path, launcher, *TOO_HIGH, "train.n_steps=30", code=0)
     branch = launcher.run(f"checkpoint={exploded.dir}", "train.n_steps=33", code=0)
-    assert re.findall(r"checkpoint=(\S+)", branch.errors[0]) == [f"{exploded.dir}/checkpoint/step-000000012"]
+    assert re.findall(r"checkpoint=(\S+)", branch.stderr[0]) == [f"{exploded.dir}/checkpoint/step-000000012"]
 
 
 @pytest.mark.parametrize("backend", ["decentdp", "pytorchddp"])
@@ -432,7 +443,7 @@ def test_way_back_works_for_a_run_that_took_its_sizes_from_init_from(launcher, t
 
     run_in(tmp_path, launcher, config=config, code=0)
     exploded = run_in(tmp_path, launcher, *TOO_HIGH, "train.n_steps=30", config=config, code=0)
-    [way_back] = re.findall(r"start a new run with (.*) and a lower", exploded.errors[0])
+    [way_back] = re.findall(r"start a new run with (.*) and a lower", exploded.stderr[0])
     branch = launcher.run(*way_back.split(), "train.n_steps=20", config=config, code=0)
     assert branch.metrics[0]["step"] == 12
 
@@ -475,20 +486,27 @@ def test_custom_evaluation_metrics_reach_all_logs_and_the_plot(launcher, tmp_pat
     assert panel.lines[0].get_ydata().tolist() == [5.5, 10.5, 12.5]
 
 
-@pytest.mark.parametrize("slow_part", ["not self.training", "self.training"])
-def test_log_points_out_evaluations_that_take_over_a_tenth_of_the_time(launcher, slow_part):
-    """The clock jumps by a minute in each slow forward pass."""
-    slow = f"""
-import time, model
-jumps = []
-time.perf_counter = lambda real=time.perf_counter: real() + 60 * len(jumps)
-def forward(self, *args, usual=model.GPT.forward):
-    jumps.extend([1] * ({slow_part}))
-    return usual(self, *args)
-model.GPT.forward = forward
-"""
+def skip_a_minute_per_forward(*, in_training):
+    """Advance the clock in each forward pass, either in training or in evaluations."""
+    skipped_s = 0
+
+    @replacing(time, "perf_counter")
+    def perf_counter(original):
+        return original() + skipped_s
+
+    @replacing(GPT, "forward")
+    def forward(original, gpt, *args):
+        nonlocal skipped_s
+        if gpt.training == in_training:
+            skipped_s += 60
+        return original(gpt, *args)
+
+
+@pytest.mark.parametrize("is_training_slow", [False, True])
+def test_log_points_out_evaluations_that_take_over_a_tenth_of_the_time(launcher, is_training_slow):
+    slow = inject(skip_a_minute_per_forward, in_training=is_training_slow)
     lines = lines_with("Evaluations take", launcher.run(first=slow, code=0))
-    assert len(lines) == (slow_part != "self.training")
+    assert len(lines) == (not is_training_slow)
     assert all("raise log.eval_interval to " in line for line in lines)
 
 

@@ -7,9 +7,9 @@ import sys
 import time
 from contextlib import contextmanager
 
-from tests.support.faults import pace_steps
+from tests.support.faults.startup import pace_steps
+from tests.support.injection import inject, inject_at_startup, require_strikes
 from tests.support.launcher import ROOT, free_port
-from tests.support.mishaps import MODULE_OF_THE_COMMAND
 
 JOIN = shlex.join([sys.executable, str(ROOT / "scripts/join.py")])
 ENDLESS = "train.n_steps=1000000 log.eval_interval=1000000 log.interval=1 log.run_name=ours"
@@ -31,19 +31,12 @@ class Machine:
 
         directory.mkdir()
         (directory / "output").touch()
-        self.env = launcher.environment(directory, pace_steps(directory, step_s=step_s))
+        pace = inject(pace_steps, directory, step_s=step_s)
+        self.env = launcher.environment(directory, inject_at_startup(directory, pace))
 
-    def allow_mishaps(self):
-        """Make the commands that start from now on prone to those of mishaps.py."""
-        with open(self.directory / "sitecustomize.py", "a") as file:
-            file.write(
-                f"import runpy; runpy.run_path({str(ROOT / 'tests/support/mishaps.py')!r}, run_name='__main__')\n"
-            )
-
-    def patch_command(self, code):
-        """Make `decent join` itself run this Python code when it starts. Its workers do not."""
-        with open(self.directory / "sitecustomize.py", "a") as file:
-            file.write(f"before_import({MODULE_OF_THE_COMMAND!r}, lambda: exec({code!r}, {{}}))\n")
+    def call_at_startup(self, injection):
+        """Make all Python processes that start here from now on call functions of faults/startup.py."""
+        inject_at_startup(self.directory, injection)
 
     def start(self, command):
         """Start a shell command, whose process id in its own namespace goes to the file `pid`.
@@ -118,7 +111,7 @@ class Machine:
 
 @contextmanager
 def stopping(*machines):
-    """Print the machines' output after the block, and stop those that are still running."""
+    """After the block, stop the machines that still run, print their output, and check that their faults struck."""
     try:
         yield machines
     finally:
@@ -130,6 +123,9 @@ def stopping(*machines):
         for machine in machines:
             lines = [line for line in machine.output.splitlines() if "Trained to" not in line]
             print(f"\n--- {machine.directory.name}", *lines, sep="\n")
+
+    for machine in machines:
+        require_strikes(machine.directory)
 
 
 class Commands:

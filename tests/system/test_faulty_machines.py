@@ -1,4 +1,4 @@
-"""An evening of five machines with streaming DiLoCo, of which four are unwell in turn. Nobody helps the run.
+"""Five machines with streaming DiLoCo, of which four are faulty in turn. Nobody helps the run.
 
 The compute is sleeps, and everything else is real. The test sees the run as its owner does, through `decent status`
 and the first machine's screen. With -s, it prints what each fault has cost, and what the status showed. Only
@@ -19,10 +19,16 @@ from typing import NamedTuple
 import pytest
 
 from scripts.lab.network import build_lab
-from tests.support.desktop import become_desktop
+from tests.support.faults.startup import (
+    act_as_desktop,
+    break_imports_on_demand,
+    fail_steps_on_demand,
+    skip_hours_on_demand,
+)
+from tests.support.injection import inject
+from tests.support.join_commands import JOIN, Machine, stopping
 from tests.support.launcher import ROOT
 from tests.support.long_form import IS_LONG
-from tests.support.machines import JOIN, Machine, stopping
 
 pytestmark = [pytest.mark.lab, pytest.mark.slow, pytest.mark.fault]
 
@@ -35,15 +41,6 @@ SETTINGS = (
     "log.eval_interval=250 log.eval_steps=1 log.checkpoint_interval=500"
 )
 CALM_STEPS = 60
-
-# Each file named hour* in the first machine's directory advances the clock of its quarantine by an hour.
-ADJUSTABLE_CLOCK = """
-import functools, glob, time
-from decent.join.quarantine import Quarantine
-def clock():
-    return time.monotonic() + 3600 * len(glob.glob("hour*"))
-Quarantine.__init__ = functools.partialmethod(Quarantine.__init__, clock=clock)
-"""
 
 
 class Stretch(NamedTuple):
@@ -198,12 +195,13 @@ def test_run_finishes_although_four_machines_are_unwell_in_turn(launcher, tmp_pa
     with build_lab(["20mbit"] * 5) as lab:
         machines = [machine_on(lab, node, node) for node in lab.nodes]
         first, gamer, _, overclocked, half_edited = machines
-        first.patch_command(ADJUSTABLE_CLOCK)
+        first.call_at_startup(inject(skip_hours_on_demand))
+        half_edited.call_at_startup(inject(break_imports_on_demand) + inject(fail_steps_on_demand))
         watcher = machine_on(lab, "node0", "status")
 
         with stopping(*machines, watcher):
             for machine in machines:
-                become_desktop(machine.directory)
+                machine.call_at_startup(inject(act_as_desktop))
                 machine.start(lead if machine is first else follow)
             watcher.start(STATUS)
 
