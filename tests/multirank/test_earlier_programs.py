@@ -3,6 +3,7 @@
 import warnings
 
 import numpy as np
+import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
@@ -11,6 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 from decent import AllReduceDP, DecentDP, DiLoCo
 from tests.multirank.own_loop import WRAPPERS, equal, loss_of, net, train, values_of, warns_once
 from tests.multirank.workers import in_workers
+
+pytestmark = pytest.mark.extended
 
 
 def sgd(model):

@@ -20,6 +20,8 @@ from tests.multirank.workers import in_workers
 from tests.support.replicas import LocalSGD, assert_exports_completely
 from tests.support.samples import FILES
 
+pytestmark = pytest.mark.extended
+
 
 def net():
     torch.manual_seed(0)
@@ -179,7 +181,6 @@ def load_copy(path, name):
     return runpy.run_path(str(FILES / path), run_name="my_method")[name]
 
 
-@pytest.mark.extended
 @in_workers(2)
 def test_copies_of_earlier_wrappers_train_like_todays():
     cases = [

@@ -11,6 +11,8 @@ from decent.transport.link_speed import Pace
 from optim import Muon
 from tests.multirank.workers import in_workers
 
+pytestmark = pytest.mark.extended
+
 
 def take_steps(model, optimizer):
     for _ in range(3):

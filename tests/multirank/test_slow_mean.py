@@ -10,6 +10,8 @@ from decent.join.worker import slow_mean
 from decent.ranks.collectives import are_equal
 from tests.multirank.workers import bytes_received, run_workers
 
+pytestmark = pytest.mark.extended
+
 
 def take_mean(shape, scale, in_float16):
     """Return the largest error relative to the largest value, and the bytes that this rank has received per value."""

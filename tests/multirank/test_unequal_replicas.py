@@ -18,6 +18,8 @@ from tests.multirank.workers import in_workers
 from tests.support.replicas import train
 from tests.support.samples import FILES
 
+pytestmark = pytest.mark.extended
+
 
 def make_module(seed):
     """Return a module with a tied, a frozen and a channels_last parameter, and with buffers of several dtypes."""
@@ -107,7 +109,6 @@ def close_replicas(n):
     return noise[0] + 1e-3 * noise[1:]
 
 
-@pytest.mark.extended
 @in_workers(2)
 def test_int1_does_not_push_close_replicas_apart_after_a_change_of_members():
     for comm_dtype in ("int1", "auto"):
@@ -194,7 +195,6 @@ def test_new_split_keeps_the_references_of_int1_with_and_without_islands():
     assert_new_split_follows_the_dense_reference((5, 4, 1, 2), island_size=2)
 
 
-@pytest.mark.extended
 @in_workers(4)
 def test_resuming_before_or_after_a_new_split_changes_nothing():
     shares = (5, 4, 1, 2)
@@ -219,7 +219,6 @@ def test_resuming_before_or_after_a_new_split_changes_nothing():
             resumed.wait()
 
 
-@pytest.mark.extended
 @in_workers(3)
 def test_new_split_restarts_int8_and_other_pairs_of_int1_without_moving_the_mean():
     """Among three workers, `exp` has other pairs for unequal batch sizes than for equal ones."""

@@ -2,12 +2,15 @@
 
 from functools import partial
 
+import pytest
 import torch
 import torch.distributed as dist
 from torch import nn
 
 from decent import AllReduceDP, DecentDP, DiLoCo
 from tests.multirank.workers import in_workers
+
+pytestmark = pytest.mark.extended
 
 SHARES = (1, 2, 5)
 VALUES = (0, 8, 16)  # Their unweighted mean is 8.

@@ -16,6 +16,8 @@ from tests.support.injection import inject
 from tests.support.launcher import ROOT
 from tests.support.samples import FILES, write_sample_corpus
 
+pytestmark = pytest.mark.extended
+
 CHANGED = "has changed since the checkpoint"
 
 
@@ -51,7 +53,6 @@ def test_resume_names_the_earlier_code_only_after_an_edit(launcher, tmp_path):
     assert first in edited.partition(CHANGED)[2]
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "command",
     [

@@ -22,6 +22,8 @@ from tests.support.launcher import finish, wait_until
 from tests.support.long_form import IS_LONG
 from tests.support.run_dirs import WORLD, make_config
 
+pytestmark = pytest.mark.extended
+
 ELASTIC = {"TORCHELASTIC_MAX_RESTARTS": "9"}
 SEPARATE_STORE = {"TORCH_DISABLE_SHARE_RDZV_TCP_STORE": "1"}
 EVAL_INTERVAL = 20  # steps between two evaluations
@@ -30,7 +32,6 @@ EVAL_INTERVAL = 20  # steps between two evaluations
 WORKER_COUNT = r"(?s); (\d+) workers(?:(?!Backend:).)*?Global batch"
 
 
-@pytest.mark.extended
 @pytest.mark.fault
 @pytest.mark.timeout(300)
 def test_torchrun_does_not_restart_after_invalid_input(launcher, tmp_path):

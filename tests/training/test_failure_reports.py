@@ -19,7 +19,7 @@ from tests.support.faults.peers import hear_nothing_from
 from tests.support.faults.processes import CRASH, create_file, raise_error, wait_for_file
 from tests.support.injection import inject
 
-pytestmark = pytest.mark.fault
+pytestmark = [pytest.mark.extended, pytest.mark.fault]
 
 
 def fail_while_others_wait_in_two_collectives():

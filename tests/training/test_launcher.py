@@ -88,6 +88,7 @@ UNREACHED_FAULTS = {
 }
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(("fault", "name"), UNREACHED_FAULTS.values(), ids=UNREACHED_FAULTS)
 def test_fault_that_never_strikes_fails_its_test_unless_it_may(launcher, fault, name):
     with pytest.raises(NeverStruck, match=name):

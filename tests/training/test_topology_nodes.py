@@ -76,6 +76,7 @@ def test_other_backends_ignore_the_key(launcher, method):
     assert "ignores train.topology_node_size" in run.stderr[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("overrides", "n_workers", "parts"),
     [
@@ -92,6 +93,7 @@ def test_nodes_that_do_not_fit_are_refused(launcher, overrides, n_workers, parts
     assert_refused(launcher.run(*overrides.split(), n=n_workers), *parts)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("topology", ["alternating-exp-ring", "complete"])
 def test_train_py_that_ignores_the_key_is_refused(launcher, topology):
     """With the first topology, the backend cannot be built at all. With the second, it has the machine's size."""

@@ -9,6 +9,8 @@ from tests.support.checkpoints import SAVING, rewind, run_in, steps_saved
 from tests.support.faults.processes import set_attribute
 from tests.support.injection import inject
 
+pytestmark = pytest.mark.extended
+
 IN_CHECKPOINT_DIRECTORY = [
     ".conda/envs/notes.txt",
     ".git/HEAD",

@@ -36,8 +36,9 @@ from tests.support.vocabularies import (
 from tests.unit.data.commands import run_main
 from tests.unit.data.token_formats import write_shards
 
+pytestmark = pytest.mark.extended
 
-@pytest.mark.extended
+
 @pytest.mark.parametrize("kind", KINDS)
 def test_text_round_trips_with_every_tokenizer(kind, tmp_path, capsys, monkeypatch):
     model, hf, corpus = (tmp_path / name for name in ("model", "hf", "corpus"))
@@ -166,7 +167,6 @@ def test_malicious_or_invalid_meta_pkl_is_ignored(tmp_path, monkeypatch, meta):
     assert [path.name for path in tmp_path.iterdir()] == ["meta.pkl"]
 
 
-@pytest.mark.extended
 @given(st.sets(st.text(st.characters(codec="utf-8"), min_size=1), min_size=1), st.data())
 def test_any_text_of_known_tokens_is_written_back(tokens, data):
     letters = {c for token in tokens for c in token}
@@ -175,7 +175,6 @@ def test_any_text_of_known_tokens_is_written_back(tokens, data):
     assert encoding.decode(encoding.encode_ordinary(text)) == text
 
 
-@pytest.mark.extended
 def test_fine_tuned_run_keeps_the_tokenizer_of_the_initial_model(launcher, tmp_path):
     """The run, or best_model.pth alone, still works after a move, without the dataset and the initial model."""
     model, corpus = tmp_path / "model", tmp_path / "corpus"

@@ -14,6 +14,8 @@ from data.loader import CPU, TokenDataset, WindowDataset
 from data.sampling import shuffled_epochs
 from data.token_files import TOKEN
 
+pytestmark = pytest.mark.extended
+
 N_TOKENS = 1000
 seeds = st.integers(0, 2**63 - 1)
 

@@ -15,6 +15,8 @@ from tests.support.checkpoints import run_in
 from tests.support.launcher import timeless
 from tests.unit.data.token_formats import FORMATS, llm_c, npy, plain, write_shards
 
+pytestmark = pytest.mark.extended
+
 IDS = np.arange(3000)
 
 

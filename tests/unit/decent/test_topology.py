@@ -244,6 +244,7 @@ def test_blocks_see_their_rounds_in_order_however_the_fragments_change(n, phases
         assert np.all((np.diff(rounds) - 1) % topology.period == 0)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("island_size", [1, 2])
 @pytest.mark.parametrize("n_islands", range(3, 14))
 def test_one_slow_machine_in_any_position_does_not_stop_the_mixing(n_islands, island_size):

@@ -9,6 +9,8 @@ from decent import build_topology
 from decent.codecs.reference import mix_moments_
 from optim import AccumAdamW, Muon, build_optimizer
 
+pytestmark = pytest.mark.extended
+
 LR = 0.01
 RARE_TOKEN = 3
 MEAN_OF = {"accum_steps": 1, "mean_of": 8, "nesterov": True, "betas": (0.9, 0.95)}

@@ -8,6 +8,8 @@ from model import GPT, to_hugging_face
 from scripts import bench
 from scripts.lab.step import HuggingFaceGPT
 
+pytestmark = pytest.mark.extended
+
 
 def test_transformers_model_gives_the_same_loss():
     cfg = ModelConfig(n_layers=2, n_heads=2, n_embd=16, vocab_size=50, bias=True)

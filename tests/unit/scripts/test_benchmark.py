@@ -13,6 +13,8 @@ from scripts.lab.plan import read_plan
 from scripts.lab.trials import configure
 from tests.support.launcher import ROOT
 
+pytestmark = pytest.mark.extended
+
 PATH = ROOT / "docs/results/benchmark.toml"
 PLAN, CONFIG = read_plan(PATH)
 RESULTS = read_results(PATH.with_suffix(".jsonl"))

@@ -16,6 +16,8 @@ from scripts import export_hf
 from tests.support.models import save_model
 from tests.support.vocabularies import byte_pairs
 
+pytestmark = pytest.mark.extended
+
 
 def test_export_has_gpt2s_tokenizer_and_the_context_length(tmp_path):
     """The 256 tokens that `pipeline` writes by default would not fit the context. llama.cpp calls this n_ctx."""

@@ -15,6 +15,8 @@ from scripts.lab.plan import read_plan
 from scripts.lab.trials import configure
 from tests.support.launcher import ROOT
 
+pytestmark = pytest.mark.extended
+
 PLAN = f"""
 config = "{ROOT}/config/quickstart.toml"
 

@@ -9,6 +9,8 @@ from scripts import netlab
 from scripts.lab import paper_speed
 from tests.support.launcher import ROOT
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("setup", paper_speed.SETUPS)
 def test_scale_model_keeps_the_ratios_of_gpt2_on_a100s(setup, tmp_path):

@@ -15,6 +15,8 @@ from scripts import sample
 from tests.support.models import llama_2_tokenizer, save_model
 from tests.support.vocabularies import KINDS
 
+pytestmark = pytest.mark.extended
+
 CHARACTERS = " \n.ar\u00ef\u65e5\u672c\u997a\ud55c\U0001f600\U0001f60a\u200d\ufffd"
 
 

@@ -20,6 +20,8 @@ from tests.support.docs import commands, earlier_commands
 from tests.support.launcher import ROOT
 from tests.support.studies import write_plan
 
+pytestmark = pytest.mark.extended
+
 
 def study(n_rates, n_factors):
     arms = [{"name": "a"}, {"name": "b", "set": "train.topology=exp"}]

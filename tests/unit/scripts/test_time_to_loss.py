@@ -9,6 +9,8 @@ from scripts.common.loss_curve import Speedup, find_speedup
 from scripts.lab.time_to_loss import describe_speedup, predict_step_s
 from tests.support.launcher import ROOT
 
+pytestmark = pytest.mark.extended
+
 DDP = {500: 3.2, 700: 3.1, 1000: 3.0}
 
 

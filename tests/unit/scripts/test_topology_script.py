@@ -9,6 +9,8 @@ from matplotlib.patches import Polygon
 from decent import build_topology
 from scripts import topology as script
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.mark.parametrize("name", script.TOPOLOGIES)
 def test_each_hull_holds_one_group(name):

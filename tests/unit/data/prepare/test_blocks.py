@@ -5,10 +5,13 @@ import tempfile
 from itertools import accumulate
 from unittest.mock import patch
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from data.prepare import blocks
+
+pytestmark = pytest.mark.extended
 
 
 def write_shuffled(pieces, *, seed=0, prefix=b""):

@@ -31,6 +31,7 @@ BLOCK_BYTES = 2**16
 IN_MID_FILE = rf"train-00001.* bytes={2 * BLOCK_BYTES}-"
 
 pytestmark = [
+    pytest.mark.extended,
     pytest.mark.filterwarnings("ignore:This process:DeprecationWarning"),  # Python 3.12 on fork beside threads
     pytest.mark.filterwarnings("ignore::ResourceWarning"),  # The datasets library leaves compressed files open.
 ]
@@ -356,7 +357,6 @@ def test_parts_of_another_sharding_are_not_reused(hub, tmp_path, monkeypatch):
     assert_equals_local_preparation(hub, tmp_path / "out")
 
 
-@pytest.mark.extended
 def test_hf_datasets_offline_sends_no_request(hub, tmp_path):
     write_files(hub, n_rows=3)
     fill_cache(hub, openwebtext.OPENWEBTEXT[0])
@@ -365,7 +365,6 @@ def test_hf_datasets_offline_sends_no_request(hub, tmp_path):
     assert_equals_local_preparation(hub, tmp_path / "out")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("extension", ["parquet", "jsonl"])
 def test_spawned_workers_wait_out_an_outage(hub, tmp_path, extension):
     write_files(hub, extension, n_rows=3)

@@ -11,6 +11,8 @@ from data.prepare.split import cut_text, n_tokens_to_cut
 from data.tokenizer import gpt2_encoding
 from tests.unit.data.commands import run_main
 
+pytestmark = pytest.mark.extended
+
 
 def split(folder, texts, val_fraction=None):
     """Return the text to train on and the text to validate on."""

@@ -18,6 +18,8 @@ from data.prepare.sources import hub_dataset, local_files
 from data.tokenizer import gpt2_encoding
 from tests.unit.data.commands import run_main
 
+pytestmark = pytest.mark.extended
+
 KEYS = ("instruction", "input", "output")
 ROWS = [
     {"output": "It is Paris.", "id": "1", "input": "France", "instruction": "Name the capital."},

@@ -1,10 +1,13 @@
 """decent/files/lines.py: two nodes that write one file."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.files.atomic import LINES, flush
 from decent.files.lines import LineFile
+
+pytestmark = pytest.mark.extended
 
 
 @given(st.lists(st.tuples(st.permutations([0, 1]), st.booleans()), min_size=1, max_size=8))

@@ -12,6 +12,8 @@ from decent.join.adoption import HostedRun, Obstacle, explain, find_obstacle
 from decent.run.checkpoint.descent import Descent
 from decent.run.saved_run import SavedRun
 
+pytestmark = pytest.mark.extended
+
 MODEL = {"n_layers": 1}
 SAVED = SavedRun(Descent("old", {"a": 20}, is_joined=True), step=20, dataset="speeches", model=MODEL)
 EMPTY = HostedRun(Descent("new"), is_empty=True, dataset="speeches", model=MODEL)

@@ -9,6 +9,8 @@ import pytest
 from decent.join.attempt import Attempt, Ending, Outcome, Phase
 from decent.ranks.launch import Note, Notes
 
+pytestmark = pytest.mark.extended
+
 
 @pytest.fixture
 def attempt(tmp_path):

@@ -7,6 +7,8 @@ from hypothesis import strategies as st
 from decent.join.faults import Account, Fault, find_faults, find_unwell
 from decent.join.presence import Health
 
+pytestmark = pytest.mark.extended
+
 
 def account(index, **facts):
     """Return the account of a machine with one worker. The facts are fields of Account or of Health."""

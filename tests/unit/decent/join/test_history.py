@@ -9,6 +9,8 @@ import torch
 from decent.join.history import History
 from decent.run.checkpoint.format import INDEX, checkpoint_name
 
+pytestmark = pytest.mark.extended
+
 
 def train(run_dir, *steps):
     """Save checkpoints, as a running command would."""

@@ -7,6 +7,8 @@ import pytest
 from decent.join import lobby as lobby_module
 from decent.join.lobby import PATIENCE_S, RETURN_S, SETTLE_S, SILENCE_S, Lobby, Visitor, identify_machine
 
+pytestmark = pytest.mark.extended
+
 
 class Scene:
     """A lobby whose visitors ask once a second, after which the first machine decides."""

@@ -7,6 +7,8 @@ import pytest
 from decent.join.lobby import Visitor
 from decent.join.quarantine import Quarantine
 
+pytestmark = pytest.mark.extended
+
 BEN = Visitor(machine_id="ben")
 EVENING_S = 276 * 60  # the run on two machines in docs/join.md
 

@@ -19,6 +19,8 @@ from decent.ranks.sockets import list_connections, recording_sockets, shut_down
 from decent.ranks.store import host_store
 from tests.support.launcher import wait_until
 
+pytestmark = pytest.mark.extended
+
 NEVER_S = 1e6
 
 

@@ -13,6 +13,8 @@ from decent.join.snapshot import frozen_sources, list_sources, python_arguments
 from decent.ranks.launch import Notes
 from tests.support.launcher import ROOT, copy_checkout
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = """
 import json, sys
 from pathlib import Path

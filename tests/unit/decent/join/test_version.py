@@ -9,7 +9,7 @@ import pytest
 from decent.join.version import explain_difference
 from decent.run.code_version import Version, find_version
 
-pytestmark = pytest.mark.skipif(not shutil.which("git"), reason="needs git")
+pytestmark = [pytest.mark.extended, pytest.mark.skipif(not shutil.which("git"), reason="needs git")]
 
 
 def shell(directory, command):

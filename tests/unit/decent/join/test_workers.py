@@ -16,6 +16,8 @@ from decent.join.workers import LIBRARIES, Program, Spares, begins_with_shipped_
 from decent.ranks.launch import Notes
 from tests.support.launcher import ROOT, TRAIN_PY, wait_until
 
+pytestmark = pytest.mark.extended
+
 SCRIPT = '''
 """A docstring."""
 import json, os, sys
@@ -144,7 +146,6 @@ def test_spare_imports_nothing_ahead_of_a_program_that_sets_variables(tmp_path):
     assert checkout.run() == 0
 
 
-@pytest.mark.extended
 def test_shipped_files_set_no_variables():
     assert not observe_variables(TRAIN_PY)
 
@@ -155,7 +156,6 @@ def test_shipped_train_py_is_recognized_and_a_broken_one_is_not(tmp_path):
     assert not begins_with_shipped_imports(tmp_path / "train.py")
 
 
-@pytest.mark.extended
 def test_libraries_exist_and_import_none_of_the_files_that_users_edit():
     blocked = "import sys; sys.modules.update(dict.fromkeys(['config', 'data', 'model', 'optim', 'train']))"
     subprocess.run([sys.executable, "-c", f"{blocked}; import {', '.join(LIBRARIES)}"], check=True, cwd=ROOT)

@@ -16,6 +16,8 @@ from scripts.load_model import load_gpt
 from tests.support.models import LLAMA_SETTINGS, save_llama
 from tests.support.vocabularies import byte_pairs
 
+pytestmark = pytest.mark.extended
+
 IDS = torch.randint(300, (2, 40), generator=torch.Generator().manual_seed(1))
 
 

@@ -9,6 +9,8 @@ from scripts import plot, predict, topology
 from tests.support.launcher import ROOT
 from tests.support.run_dirs import write_run
 
+pytestmark = pytest.mark.extended
+
 COMMANDS = {  # The default output of each command, with its main function and arguments.
     "run/loss.png": (plot.main, ["run"]),
     "predict.png": (predict.main, [str(ROOT / "config/gpt2-small.toml"), "--nodes=1", "--gpus=1"]),
@@ -22,7 +24,6 @@ def in_directory_with_a_run(tmp_path, monkeypatch):
     write_run(tmp_path / "run")
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("default", COMMANDS)
 def test_users_file_is_replaced_only_if_named(refusal, default):
     main, arguments = COMMANDS[default]

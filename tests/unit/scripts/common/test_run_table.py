@@ -13,6 +13,8 @@ from scripts.common.run_table import find_caveat, make_table
 from tests.support.launcher import ROOT
 from tests.support.run_dirs import write_run
 
+pytestmark = pytest.mark.extended
+
 
 def make_run(directory, *overrides, recorded=None, source_hash=None, **options):
     """Return a run. `recorded` has the workers and the identities of both splits for a checkpoint, as in "4 a b"."""

@@ -10,6 +10,8 @@ from config import OptimConfig
 from decent.join.worker.gradient_guard import Skips, has_diverged, skip_if_not_finite_
 from optim import build_optimizer
 
+pytestmark = pytest.mark.extended
+
 NO_SCALER = GradScaler("cpu", enabled=False)
 
 

@@ -9,6 +9,8 @@ from hypothesis import strategies as st
 from decent.join.worker.pacer import propose_shares
 from decent.run.hardware.load_balance import Speed, divide
 
+pytestmark = pytest.mark.extended
+
 GPU = Speed(sequence_s=0.007, update_s=0.01)
 
 

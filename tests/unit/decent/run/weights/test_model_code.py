@@ -16,6 +16,8 @@ from tests.support.launcher import ROOT
 from tests.support.models import save_model
 from tests.support.samples import FILES
 
+pytestmark = pytest.mark.extended  # The check of the released hashes also fails in every edited copy.
+
 SOURCE = '''"""A module."""
 class Layer:
     """A layer."""
@@ -68,7 +70,6 @@ def test_hash_follows_every_edit(old, new):
     assert hash_syntax(SOURCE.replace(old, new).encode()) != hash_syntax(SOURCE.encode())
 
 
-@pytest.mark.extended  # It fails in every edited copy, so it is no part of the default suite.
 @pytest.mark.parametrize("model_class", [GPT, Llama])
 def test_shipped_models_are_listed(model_class):
     code = identify_model_code(model_class)

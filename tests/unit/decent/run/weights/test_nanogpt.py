@@ -17,6 +17,8 @@ from scripts.load_model import load_gpt
 from tests.support.checkpoints import assert_equal
 from tests.support.models import CONTEXT, save_model
 
+pytestmark = pytest.mark.extended
+
 
 @dataclasses.dataclass
 class GPTConfig:

@@ -22,6 +22,8 @@ from scripts.load_model import load_gpt
 from tests.support.checkpoints import assert_equal
 from tests.support.models import save_model
 
+pytestmark = pytest.mark.extended
+
 CONFIG = {"model_type": "gpt2", "n_layer": 2, "n_head": 2, "n_embd": 8, "vocab_size": 50257, "n_positions": 16}
 
 # From version 2.16 on, torch does not safely load its legacy format.
