@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from decent.models.facts import describe
 from scripts.common.command_line import make_parser, with_exit_code
+from scripts.common.loss_curve import Curve
 from scripts.common.markdown_table import markdown
 from scripts.experiments import put_table, read_results, run_plan
 from scripts.lab.plan import Study, read_plan
@@ -25,6 +26,7 @@ ROOT = Path(__file__).resolve().parents[2]
 
 _REFERENCE = "DDP"  # The plan's shorter runs of DDP have names that begin with this too.
 _CONTROL = "control"  # This study trains the smallest model with the batch and the steps of the largest.
+_HEADLINE = "headline"  # This study has the settings of short-gpt2-small.toml, on a seed that no search has used.
 _LINKS_GBIT = (100, 25, 10)
 
 
@@ -60,34 +62,27 @@ def main(argv: list[str] | None) -> None:
     page = ROOT / "docs/results/loss.md"
     studies = read_outcomes(plan_path)
     control = studies.pop(_CONTROL)
+    headline = studies.pop(_HEADLINE)
     sizes = list(studies.values())
 
     run_plan(plan_path, page=page)
     draw_sizes(_collect_gaps(sizes), control=_collect_gaps([control]), path=ROOT / "docs/img/sizes.png")
 
-    table = markdown(tabulate_speedups(studies["middle"], islands_gap=read_shipped_gap(plan_path)))
+    table = markdown(tabulate_speedups(headline=headline, middle=studies["middle"]))
     put_table(page, "time-to-loss", table)
     print(table)
 
 
 def read_outcomes(path: Path) -> dict[str, _Outcomes]:
-    """Return the outcomes of each study in the plan's summary "sizes", which lists the smallest size first."""
+    """Return the outcomes of each study in the plan's summary "sizes", smallest first, and of the headline."""
     plan, config = read_plan(path)
     results = read_results(path.with_suffix(".jsonl"))
 
     if any(study.missing_trials(results) for study in plan.studies.values()):
         raise ValueError(f"{path} is unfinished: run python -m decent experiments {path}")
-    return {name: _read_study(plan.studies[name], results, config) for name in plan.summaries["sizes"]}
 
-
-def read_shipped_gap(path: Path) -> float:
-    """Return the gap of four workers at the middle size, with the embedding's rate as in short-gpt2-small.toml."""
-    plan, _ = read_plan(path)
-    losses = plan.studies["left-off"].reported_losses(read_results(path.with_suffix(".jsonl")))
-
-    gossip_loss = mean(losses["4 workers, without the embedding's factor"])
-    ddp_loss = mean(losses["DDP, without the embedding's factor"])
-    return gossip_loss - ddp_loss
+    names = [*plan.summaries["sizes"], _HEADLINE]
+    return {name: _read_study(plan.studies[name], results, config) for name in names}
 
 
 def _read_study(study: Study, results: Results, config: Path) -> _Outcomes:
@@ -116,24 +111,28 @@ def _collect_gaps(studies: list[_Outcomes]) -> dict[str, Gaps]:
     return gaps
 
 
-def tabulate_speedups(outcomes: _Outcomes, *, islands_gap: float) -> list[Row]:
-    """Return a row per link, with each method's step time, and how many times sooner than DDP it reaches its loss."""
-    ddp_curve = {run.n_steps: mean(run.losses) for name, run in outcomes.items() if name.startswith(_REFERENCE)}
-    losses = {
-        _ISLANDS: mean(outcomes[_REFERENCE].losses) + islands_gap,
-        _WORKERS: mean(outcomes["16 workers, float32"].losses),
-    }
+def tabulate_speedups(*, headline: _Outcomes, middle: _Outcomes) -> list[Row]:
+    """Return a row per link, with each method's step time, and how many times sooner than DDP it reaches its loss.
+
+    Each method is compared with the DDP runs of its own study.
+    """
+    variants = {_ISLANDS: (headline, "4 workers, int8"), _WORKERS: (middle, "16 workers, float32")}
 
     rows = []
     for gbit in _LINKS_GBIT:
-        step_s = {method: _predict_step_s(method, gbit) for method in (_DDP, *losses)}
+        step_s = {method: _predict_step_s(method, gbit) for method in (_DDP, *variants)}
 
         row = {"Link": f"{gbit} Gbit/s"}
-        for method, loss in losses.items():
-            row[method.heading] = describe_speedup(loss, ddp_curve, step_s[_DDP] / step_s[method])
+        for method, (outcomes, name) in variants.items():
+            loss = mean(outcomes[name].losses)
+            row[method.heading] = describe_speedup(loss, _ddp_curve(outcomes), step_s[_DDP] / step_s[method])
         row["ms per step: DDP, islands, workers"] = ", ".join(f"{1e3 * seconds:.0f}" for seconds in step_s.values())
         rows.append(row)
     return rows
+
+
+def _ddp_curve(outcomes: _Outcomes) -> Curve:
+    return {run.n_steps: mean(run.losses) for name, run in outcomes.items() if name.startswith(_REFERENCE)}
 
 
 def _predict_step_s(method: _Method, gbit: int) -> float:

@@ -199,7 +199,7 @@ class Study(Section):
             return {**row, "difference": "reference"}
 
         interval = f" ± {_confidence_half_width(differences):.3f}" if has_statistics else ""
-        return {**row, "difference": f"{mean(differences):+.3f}{interval}"}
+        return {**row, "difference": f"{mean(differences):+z.3f}{interval}"}
 
     def differences(self, arm: Arm, losses: dict[str, list[float]]) -> list[float]:
         """Return a variant's loss minus that of its reference for each seed, or nothing if it is a reference itself."""

@@ -116,13 +116,41 @@ def test_each_run_without_a_setting_differs_from_the_middle_size_only_in_that():
     assert embedding_rate == rate / 2  # As in gossip without the factor, only the step scale sets them apart.
 
 
+@pytest.mark.parametrize("factor", [1, 2, 4, 8])
+def test_both_methods_give_the_embedding_the_rate_that_their_name_says(factor):
+    trials = first_trials("embedding")
+    ddp, gossip = trials[f"DDP, factor {factor}"], trials[f"4 workers, factor {factor}"]
+    assert changed_keys(ddp, first_trials("middle")["DDP"]) <= {"train.optim.embedding_lr_factor"}
+    assert changed_keys(gossip, first_trials("middle")["4 workers, int8"]) <= {"train.optim.embedding_lr_factor"}
+
+    train = configure(CONFIG, gossip).train  # Its step scale, "auto", spares the embedding.
+    _, ddp_embedding_rate, _ = updates(ddp)
+    assert train.optim.embedding_lr_factor == factor
+    assert ddp_embedding_rate == pytest.approx(factor * train.lr_schedule.lr)
+
+
+def test_headline_repeats_the_best_ddp_on_a_seed_of_its_own():
+    trials = first_trials("headline")
+    searched = [
+        trial for study in ("middle-rate", "middle-scale", "embedding") for trial in first_trials(study).values()
+    ]
+    best_ddp = min((trial for trial in searched if "pytorchddp" in trial.set), key=lambda t: RESULTS[t]["val_loss"])
+    assert changed_keys(trials["DDP"], best_ddp) == {"train.seed"}
+
+    ddp, shorter = (configure(CONFIG, trials[name]).train for name in ("DDP", "DDP, 70% of the tokens"))
+    assert shorter.n_steps / ddp.n_steps == shorter.lr_schedule.warmup_steps / ddp.lr_schedule.warmup_steps == 0.7
+
+    with_its_seed = {trial for trial in RESULTS if f"train.seed={ddp.seed}" in trial.set.split()}
+    assert with_its_seed == set(trials.values())
+
+
 def test_command_leaves_the_pages_as_they_are_and_plots_every_seed(copy, monkeypatch):
     drawn = []
     monkeypatch.setattr(Figure, "savefig", lambda figure, *_, **__: drawn.append(figure))
     for page, row in [
         ("docs/results/loss.md", "| 25 Gbit/s  |"),
         ("docs/results/loss.md", "| DDP, 70% of the tokens "),
-        ("docs/results/loss.md", "| 4 workers, without the step scale "),
+        ("docs/results/loss.md", "| 4 workers, factor 2 "),
     ]:
         text = (copy / page).read_text(encoding="utf-8")
         assert row in text
@@ -157,12 +185,14 @@ def test_readme_rounds_the_tables_speedups():
     assert round(at_10) == 2
     assert 0.9 < at_100 < 1
     assert f"twice as fast as DDP at 10 Gbit/s, about {at_25:.1f} times as fast at 25, and slightly more" in readme
-    assert f"ends {benchmark.read_shipped_gap(PATH):.2f} above DDP" in readme
+
+    [gap] = benchmark.read_outcomes(PATH)["headline"]["4 workers, int8"].gaps
+    assert f"ends {gap:.2f} above DDP" in readme
 
 
 def test_short_file_has_the_settings_behind_the_speedups():
     shipped = load_config(ROOT / "config/short-gpt2-small.toml").train
-    measured = configure(CONFIG, first_trials("left-off")["4 workers, without the embedding's factor"]).train
+    measured = configure(CONFIG, first_trials("headline")["4 workers, int8"]).train
 
     for key in ("optim", "step_scale", "topology", "sampling", "average_moments_every", "grad_norm_clip"):
         assert shipped.model_dump()[key] == measured.model_dump()[key], key
