@@ -14,6 +14,7 @@ if TYPE_CHECKING:
 
 _SPACE_MARK = "\u2581"  # SentencePiece writes a space as this character.
 _BYTE_PIECE = "<0x0A>"  # It spells a character that it lacks in such pieces.
+_CONTROL_PIECES = {"<unk>", "<s>", "</s>"}
 
 _CHARACTER = "\u65e5"
 _CHARACTER_AS_BYTES = "\xe6\u0139\xa5"  # in GPT-2's notation
@@ -33,19 +34,17 @@ def _derive_decoder(tokenizer: "Tokenizer") -> "Decoder | None":
     """Return the decoder that undoes what a tokenizer does to a text, or None if spaces must separate its tokens."""
     from tokenizers import decoders
 
-    model = tokenizer.model
-    if _CHARACTER_AS_BYTES in _preprocess(tokenizer, _CHARACTER):
-        return decoders.ByteLevel()
-
     before, _, after = _preprocess(tokenizer, "a b").partition("a")
     space = after.removesuffix("b")
-    prefix = getattr(model, "continuing_subword_prefix", None)
-    suffix = getattr(model, "end_of_word_suffix", None)
+    prefix = getattr(tokenizer.model, "continuing_subword_prefix", None)
+    suffix = getattr(tokenizer.model, "end_of_word_suffix", None)
 
+    if space and _CHARACTER_AS_BYTES in _preprocess(tokenizer, _CHARACTER):
+        return decoders.ByteLevel()
     if not space and suffix:
         return decoders.BPEDecoder(suffix)
     if not space and prefix:
-        return decoders.WordPiece(prefix)
+        return decoders.WordPiece(prefix, cleanup=False)  # The cleanup would remove spaces before punctuation.
 
     if not space or (space == " " and _has_other_separator(tokenizer)):
         return None
@@ -91,9 +90,12 @@ def _is_list_of_pieces(tokenizer: "Tokenizer") -> bool:
         return False
 
     tokens = tokenizer.get_vocab()
-    has_mark = any(token.startswith(_SPACE_MARK) for token in tokens)
-    has_only_characters = all(len(token) == 1 for token in tokens)
-    return has_mark and " " not in tokens and not has_only_characters
+    if " " in tokens or _SPACE_MARK not in tokens:
+        return False
+
+    # The mark alone may be a character like any other, such as the lowest bar of a chart.
+    has_marked_words = any(token.startswith(_SPACE_MARK) and token != _SPACE_MARK for token in tokens)
+    return has_marked_words or _CONTROL_PIECES <= tokens.keys()
 
 
 def _read_as_sentencepiece_(tokenizer: "Tokenizer") -> None:

@@ -110,7 +110,7 @@ def test_pieces_of_sentencepiece_have_spaces_and_bytes(tmp_path):
 
 
 def test_pieces_that_an_earlier_version_has_saved_are_the_same_tokenizer(tmp_path):
-    ids = {f"{SPACE}a": 0, "b": 1}
+    ids = {f"{SPACE}a": 0, "b": 1, SPACE: 2}
     earlier = OwnEncoding(ids)
     earlier.tokenizer.pre_tokenizer = earlier.tokenizer.pre_tokenizer[1]
     earlier.tokenizer.decoder = decoders.Fuse()
@@ -123,6 +123,29 @@ def test_pieces_that_an_earlier_version_has_saved_are_the_same_tokenizer(tmp_pat
 @pytest.mark.parametrize("text", [f"a {SPACE}b", f"{SPACE}\u2582\u2583"], ids=["with a space", "bar chart"])
 def test_character_that_looks_like_sentencepieces_space_stays(text):
     assert_readable(OwnEncoding({character: i for i, character in enumerate(text)}), text)
+
+
+@pytest.mark.parametrize(
+    ("tokens", "text"),
+    [([SPACE, "\u2582", "<eos>"], f"\u2582{SPACE}<eos>"), ([f"{SPACE}the", "\n"], "\n")],
+    ids=["bar chart with a special token", "no piece for a space"],
+)
+def test_other_vocabulary_with_sentencepieces_space_stays(tokens, text):
+    assert_readable(OwnEncoding({token: i for i, token in enumerate(tokens)}), text)
+
+
+def test_characters_of_sentencepiece_have_spaces():
+    pieces = ["<unk>", "<s>", "</s>", SPACE, "a", "b"]
+    assert_readable(OwnEncoding({piece: i for i, piece in enumerate(pieces)}), "a b")
+
+
+@pytest.mark.parametrize(
+    ("later_steps", "options"), [([], {"continuing_subword_prefix": "##"}), ([BYTES], {})], ids=["prefix", "bytes"]
+)
+def test_whole_words_keep_the_spaces_between_them(later_steps, options):
+    text = "yes , it 's !"
+    pre_tokenizer = pre_tokenizers.Sequence([pre_tokenizers.WhitespaceSplit(), *later_steps])
+    assert_readable(OwnEncoding(without_decoder(pre_tokenizer, text=text, **options)), text)
 
 
 @pytest.mark.parametrize("pre_tokenizer", [None, pre_tokenizers.CharDelimiterSplit(",")], ids=["by hand", "at commas"])
