@@ -18,7 +18,8 @@ import torch.distributed as dist
 from loguru import logger
 from torch.nn.parallel import DistributedDataParallel
 
-sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
+if not __package__:  # Started by its path, this file would not find the rest of the repository.
+    sys.path.insert(0, str(Path(__file__).resolve().parents[1]))
 
 from config import load_config
 from data.loader import Split, TokenDataset

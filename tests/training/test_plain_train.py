@@ -123,3 +123,10 @@ def test_it_starts_by_its_path_in_a_checkout(launcher, tmp_path):
     command = [sys.executable, *launcher.arguments(None, ("train.n_steps=3",), PLAIN_TRAIN_PY)]
     subprocess.run(command, cwd=tmp_path, env=launcher.environment(tmp_path, {"PYTHONPATH": ""}), check=True)
     assert list(tmp_path.glob("log/plain-*.pth"))
+
+
+@pytest.mark.extended
+def test_as_a_module_it_takes_the_model_of_the_current_directory(launcher, tmp_path):
+    (tmp_path / "model.py").write_text("raise SystemExit(7)")
+    environment = launcher.environment(tmp_path, {"PYTHONPATH": str(ROOT)})
+    assert subprocess.run([sys.executable, "-m", "examples.plain_train"], cwd=tmp_path, env=environment).returncode == 7
