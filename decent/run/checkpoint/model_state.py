@@ -4,10 +4,11 @@ Such a method may rename keys, tolerate missing ones, lack the argument `strict`
 """
 
 import inspect
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
-from torch import nn
+from torch import Tensor, nn
 
 
 class Differences(NamedTuple):
@@ -18,6 +19,25 @@ class Differences(NamedTuple):
 
 def load_model_state_(module: nn.Module, weights: Mapping[str, Any]) -> Differences:
     """Load weights, and return how their names differ from the model's. Raise a RuntimeError for other misfits."""
+    with suppress(TypeError, ValueError, RuntimeError, KeyError):  # The method may not work as torch's does.
+        missing, unexpected = module.load_state_dict(dict(weights), strict=False)
+        if not unexpected:
+            return Differences(_select_new(missing, module.state_dict(), weights), ignored=[], refused=[])
+
+    return _load_with_own_strictness_(module, weights)
+
+
+def _select_new(missing: Iterable[str], loaded: Mapping[str, Any], weights: Mapping[str, Any]) -> list[str]:
+    """Return the names without those that the model does not save, or has derived again, as for a tied head."""
+    return [name for name in missing if name in loaded and not _are_equal(loaded[name], weights.get(name))]
+
+
+def _are_equal(loaded: object, saved: object) -> bool:
+    return isinstance(loaded, Tensor) and isinstance(saved, Tensor) and loaded.equal(saved.to(loaded))
+
+
+def _load_with_own_strictness_(module: nn.Module, weights: Mapping[str, Any]) -> Differences:
+    """Let the method decide whether the model may lack a saved weight, and watch what it passes on to torch."""
     current = module.state_dict()
     missing = [name for name in current if name not in weights]
     unexpected = [name for name in weights if name not in current]
