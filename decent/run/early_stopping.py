@@ -67,7 +67,7 @@ class LossScaleWatch:
             return
 
         scale = self._scaler.get_scale()
-        n_steady_steps = self._scaler.state_dict()["_growth_tracker"]  # This count continues after a resume.
+        n_steady_steps = self._scaler.state_dict().get("_growth_tracker", 0)  # This count continues after a resume.
         if scale > self._scale or n_steady_steps >= self._steps_to_settle:
             self._sound_scale = scale
             self._steps_to_settle = _LOWER_LEVEL_STEPS

@@ -60,16 +60,19 @@ def scheduler_after_loading(call):
     return [*OWN_RATES, after_loading(f"scheduler = torch.optim.lr_scheduler.{call}"), STEP_SCHEDULER]
 
 
+def saved_scheduler(call):
+    return [
+        NO_SCHEDULE,
+        before_loading("mine.set_rates_(optimizer, cfg)"),
+        before_loading(f'stateful["scheduler"] = scheduler = mine.{call}'),
+        STEP_SCHEDULER,
+    ]
+
+
 IMPORT = ("train.py", "import argparse\n", "import argparse\nimport mine\n")
 NO_SCHEDULE = ("train.py", 'group["lr"] = lr * group["lr_factor"] * loop.warmup_factor', "pass")
 OWN_RATES = [NO_SCHEDULE, after_loading("mine.set_rates_(optimizer, cfg)")]
 STEP_SCHEDULER = after_update("scheduler.step()")
-SAVED_SCHEDULER = [
-    NO_SCHEDULE,
-    before_loading("mine.set_rates_(optimizer, cfg)"),
-    before_loading('stateful["scheduler"] = scheduler = mine.warm_up_and_decay(optimizer)'),
-    STEP_SCHEDULER,
-]
 FREEZE = "gpt.h[0].requires_grad_(False)"
 MINE = "train.optim.name=mine"
 DDP = "train.backend=pytorchddp"
@@ -93,11 +96,16 @@ PROGRAMS = {
         later_keys=f"{HALF_RATE} train.optim.weight_decay=0.05",
         exception=at_stop('mine.halve_(optimizer, "base_lr", "initial_wd")'),
     ),
-    "saved scheduler": Program(SAVED_SCHEDULER),
+    "saved scheduler": Program(saved_scheduler("warm_up_and_decay(optimizer)")),
     "saved scheduler, lower rate": Program(
-        SAVED_SCHEDULER,
+        saved_scheduler("warm_up_and_decay(optimizer)"),
         later_keys=HALF_RATE,
         exception=at_stop('mine.halve_(optimizer, "lr", schedulers=scheduler._schedulers)'),
+    ),
+    "scheduler that loads only its step, lower rate": Program(
+        saved_scheduler("WarmupFromStep(optimizer)"),
+        later_keys=HALF_RATE,
+        exception=at_stop('mine.halve_(optimizer, "lr", schedulers=[scheduler])'),
     ),
     # Optimizers
     "views in the groups": Program(register("mine.Signs"), MINE, n_workers=2),
@@ -124,6 +132,9 @@ PROGRAMS = {
         exception=at_stop("[optimizer.state.pop(p) for p in gpt.h[0].parameters()]"),  # Its moments restart.
     ),
     "low loss scale": Program([("train.py", "scale(micro_loss", "scale(16 * micro_loss")], "train.amp=float16"),
+    "loss scale that is not saved": Program(
+        [before_loading('stateful["scaler"] = scaler = mine.ScalerWithoutState("cpu")')], "train.amp=float16"
+    ),
     # Models
     "load_state_dict without a result": Program([model_class("LoadsWithoutResult")]),
     "load_state_dict without strict": Program([model_class("LoadsWithoutStrict")]),

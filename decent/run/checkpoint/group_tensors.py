@@ -63,6 +63,20 @@ def can_hold(entry: object, saved: object) -> bool:
     )
 
 
+def find_separate_lists(group: Mapping[str, Any]) -> list[str]:
+    """Return the lists that rebuild_views() could mistake for the pieces of a buffer, but that own their memory."""
+    buffers = [value for value in group.values() if isinstance(value, Tensor) and value.numel() > 1]
+
+    keys = []
+    for key, value in group.items():
+        pieces = _list_pieces(value)
+        size = sum(piece.numel() for piece in pieces)
+        addresses = {_find_address(buffer) for buffer in buffers if buffer.numel() == size}
+        if addresses and addresses.isdisjoint(map(_find_address, pieces)):
+            keys.append(key)
+    return keys
+
+
 def rebuild_views(entries: Mapping[str, Any]) -> dict[str, Any]:
     """Return saved entries, with views in each list whose tensors are the consecutive pieces of another entry.
 
@@ -72,11 +86,19 @@ def rebuild_views(entries: Mapping[str, Any]) -> dict[str, Any]:
 
     rebuilt = dict(entries)
     for key, value in entries.items():
-        pieces = list_tensors(value) if isinstance(value, list | tuple) else []
+        pieces = _list_pieces(value)
         for buffer in buffers:
             if views := _find_views(buffer, pieces):
                 rebuilt[key] = _with_tensors(value, views)
     return rebuilt
+
+
+def _list_pieces(entry: object) -> list[Tensor]:
+    return list_tensors(entry) if isinstance(entry, list | tuple) else []
+
+
+def _find_address(tensor: Tensor) -> int:
+    return tensor.untyped_storage().data_ptr()
 
 
 def _find_views(buffer: Tensor, pieces: list[Tensor]) -> list[Tensor] | None:

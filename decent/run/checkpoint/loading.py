@@ -124,7 +124,7 @@ def _load_parts_(start: Start, parts: Parts, *, optimizer: str) -> None:
         else:
             logger.info(f"{saved.path} was saved with {saved_optimizer}, so {optimizer} starts with a fresh state")
 
-    loaded_parts = [part for name, part in parts.items() if start.state["parts"].get(name)]
+    loaded_parts = [(part, state) for name, part in parts.items() if (state := start.state["parts"].get(name))]
     for part in parts.values():
         if isinstance(part, OptimizerState):
             part.continue_schedulers_(loaded_parts)

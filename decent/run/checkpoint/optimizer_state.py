@@ -1,7 +1,7 @@
 """An optimizer's state_dict that still loads after its settings or its parameter groups have changed.
 
 torch knows a parameter only by its position, and keeps both settings and state in a group: `betas` beside a step count.
-So each saved group gets the two entries of format.GroupRecord:
+So each saved group gets these entries of format.GroupRecord:
 
     parameter_names   A parameter gets the state that was saved under its name.
     initial_values    An entry gets its saved value, unless the optimizer was built with another one than last time.
@@ -13,7 +13,7 @@ only in training is state, unless it is a schedule's note of such a key: see sch
 """
 
 import inspect
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from itertools import chain, islice, repeat
 from typing import Any, NamedTuple
 
@@ -22,8 +22,14 @@ from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decent.run.checkpoint.format import GroupRecord
-from decent.run.checkpoint.group_tensors import can_hold, describe_value, loading_in_place, rebuild_views
-from decent.run.checkpoint.schedules import continue_schedulers_, find_factor, update_notes
+from decent.run.checkpoint.group_tensors import (
+    can_hold,
+    describe_value,
+    find_separate_lists,
+    loading_in_place,
+    rebuild_views,
+)
+from decent.run.checkpoint.schedules import Rate, continue_schedulers_, find_factor, update_notes
 from decent.run.checkpoint.storage import list_tensors, map_tensors
 from decent.run.checkpoint.unnamed_state import require_same_positions
 
@@ -56,6 +62,7 @@ class OptimizerState:
         self._peak_lr = peak_lr
         self._initial_values = [_describe_values(self._with_rate(group)) for group in optimizer.param_groups]
         self._rate_factors: list[float | None] = []  # each group's peak rate over the loaded one
+        self._saved_rates: list[Rate] = []
 
     def state_dict(self) -> StateDict:
         state_dict = self._optimizer.state_dict()
@@ -63,12 +70,12 @@ class OptimizerState:
             return state_dict
 
         initial_values = chain(self._initial_values, repeat({}))  # A loop may have added groups.
-        groups = [
-            {**group, **GroupRecord(parameter_names=names, initial_values=values)}
-            for group, names, values in zip(
-                state_dict["param_groups"], self._list_names(), initial_values, strict=False
-            )
-        ]
+        groups = []
+        for group, names, values in zip(state_dict["param_groups"], self._list_names(), initial_values, strict=False):
+            record = GroupRecord(parameter_names=names, initial_values=values)
+            if keys := find_separate_lists(group):
+                record["separate_lists"] = keys
+            groups.append({**group, **record})
         return {**state_dict, "param_groups": groups}
 
     def load_(self, saved: StateDict) -> list[str]:
@@ -92,6 +99,7 @@ class OptimizerState:
 
         groups = []
         self._rate_factors = []
+        self._saved_rates = []
         fresh_names = []
         for position, (group, names) in enumerate(zip(current["param_groups"], names_by_group, strict=False)):
             earlier_groups = []
@@ -108,18 +116,27 @@ class OptimizerState:
             predecessor = earlier_groups[0] if earlier_groups else _match_empty_group(group, saved_groups, position)
             groups.append(self._continue_group(group, predecessor))
             self._rate_factors.append(_find_rate_factor(self._with_rate(group), predecessor))
+            self._saved_rates.append(predecessor.get("lr", 0.0))
 
         with loading_in_place(self._optimizer):
             self._optimizer.load_state_dict({**saved, "state": state, "param_groups": groups})
         return fresh_names
 
-    def continue_schedulers_(self, loaded_parts: Collection[object]) -> None:
-        """Take the learning rates from this optimizer's schedulers among the parts. Call it after load_()."""
-        schedulers = [part for part in loaded_parts if isinstance(part, LRScheduler)]
-        own = [scheduler for scheduler in schedulers if getattr(scheduler, "optimizer", None) is self._optimizer]
+    def continue_schedulers_(self, loaded_parts: Iterable[tuple[object, Any]]) -> None:
+        """Take the learning rates from this optimizer's schedulers among the parts. Call it after load_().
+
+        Args:
+            loaded_parts: each part with the state that it has loaded.
+        """
+        schedulers = {
+            part: saved
+            for part, saved in loaded_parts
+            if isinstance(part, LRScheduler) and isinstance(saved, Mapping)
+            if getattr(part, "optimizer", None) is self._optimizer
+        }
         factors = [factor for factor in self._rate_factors if factor is not None]
         if len(factors) == len(self._optimizer.param_groups):  # Otherwise an old rate might displace a changed one.
-            continue_schedulers_(own, factors)
+            continue_schedulers_(schedulers, factors, saved_rates=self._saved_rates)
 
     def _with_rate(self, group: Group) -> Group:
         lacks_rate = isinstance(group.get("lr"), int | float) and group["lr"] == 0
@@ -156,7 +173,7 @@ class OptimizerState:
         settings = {key: value for key, value in self._with_rate(group).items() if key in self._settings}
         values = _describe_values(group)
         saved_values = saved["initial_values"] if "initial_values" in saved else self._guess_initial_values(group)
-        keys = saved.keys() - _PARAMETER_LISTS - GroupRecord.__required_keys__ - settings.keys()
+        keys = saved.keys() - _PARAMETER_LISTS - GroupRecord.__annotations__.keys() - settings.keys()
 
         restored = {}
         gained = {}  # in training
@@ -170,7 +187,8 @@ class OptimizerState:
             entries[key] = self._to_device(saved[key], like=group.get(key))
 
         restored |= update_notes(gained, settings=settings, earlier=saved_values)
-        unallocated = {key: value for key, value in restored.items() if not list_tensors(group.get(key))}
+        candidates = restored.keys() - saved.get("separate_lists", [])
+        unallocated = {key: restored[key] for key in sorted(candidates) if not list_tensors(group.get(key))}
         return group | restored | rebuild_views(unallocated)
 
     def _guess_initial_values(self, group: Group) -> dict[str, str]:

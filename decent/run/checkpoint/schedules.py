@@ -5,14 +5,19 @@ that note to the setting, and may fail without it. So a note is restored, but ch
 """
 
 import copy
+import math
 import re
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
+from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decent.run.checkpoint.group_tensors import describe_value
+
+Rate = float | Tensor
+SavedState = Mapping[str, Any]
 
 _NAMES_OF_NOTES = {
     "lr": re.compile(r".+_(lr|learning_rate)|lr_?(0|init|initial|base|peak|orig)"),
@@ -33,10 +38,13 @@ def update_notes(
     """
     is_one_cycle = entries.keys() >= _ONE_CYCLE_NOTES
 
+    # An older train.py builds its groups with a rate of 0. Version 0.10 recorded that, which is no sign of a change.
+    had_no_rate = earlier.get("lr") in ("0", "0.0") and earlier.get("lr_factor") != "0.0"
+
     updated = {}
     for key, value in entries.items():
         name = _find_setting(key, value, settings=settings, earlier=earlier)
-        if name is None or describe_value(settings[name]) == earlier.get(name):
+        if name is None or describe_value(settings[name]) == earlier.get(name) or (name == "lr" and had_no_rate):
             updated[key] = value
         elif describe_value(value) == earlier.get(name):
             updated[key] = copy.deepcopy(settings[name])
@@ -57,36 +65,59 @@ def find_factor(value: Any, earlier: str | None) -> float | None:
         return None
 
 
-def continue_schedulers_(schedulers: Sequence[LRScheduler], factors: Sequence[float]) -> None:
-    """Scale the rates of an optimizer's loaded schedulers by each group's factor, and set those of the current step."""
-    stages = {stage for scheduler in schedulers for stage in _list_stages(scheduler)}
-    for scheduler in {*schedulers, *stages}:
+def continue_schedulers_(
+    schedulers: Mapping[LRScheduler, SavedState], factors: Sequence[float], *, saved_rates: Sequence[Rate]
+) -> None:
+    """Scale the rates that an optimizer's schedulers have loaded, and give the groups those of the current step.
+
+    Args:
+        factors: each group's peak rate over the saved one.
+        saved_rates: those of the groups when they were saved.
+    """
+    stages = dict(stage for scheduler, saved in schedulers.items() for stage in _list_stages(scheduler, saved))
+    outermost = [scheduler for scheduler in schedulers if scheduler not in stages]
+
+    if len(outermost) == 1:  # Only the loop knows which of several has set the rates last.
+        [scheduler] = outermost
+        saved = schedulers[scheduler]
+        loop_has_kept_rates = _are_same_rates(saved.get("_last_lr"), saved_rates)
+        if loop_has_kept_rates and _has_loaded(scheduler, "_last_lr", saved):
+            _set_rates_(scheduler.optimizer, _scale(saved["_last_lr"], factors))
+
+    for scheduler, saved in {**schedulers, **stages}.items():
         for name in ("base_lrs", "max_lrs", "_last_lr"):
-            if rates := _read_rates(scheduler, name, n_groups=len(factors)):
-                setattr(scheduler, name, [rate * factor for rate, factor in zip(rates, factors, strict=True)])
+            if _has_loaded(scheduler, name, saved) and len(saved[name]) == len(factors):
+                setattr(scheduler, name, _scale(saved[name], factors))
 
-    outermost = set(schedulers) - stages
-    if len(outermost) != 1:  # Only the loop knows which of several has set the rates last.
-        return
 
-    [scheduler] = outermost
-    rates = _read_rates(scheduler, "_last_lr", n_groups=len(factors))
-    for group, rate in zip(scheduler.optimizer.param_groups, rates, strict=False):
+def _scale(rates: Sequence[Rate], factors: Sequence[float]) -> list[Rate]:
+    return [rate * factor for rate, factor in zip(rates, factors, strict=True)]
+
+
+def _set_rates_(optimizer: Optimizer, rates: Sequence[Rate]) -> None:
+    for group, rate in zip(optimizer.param_groups, rates, strict=True):
         if isinstance(group["lr"], Tensor):
-            group["lr"].fill_(rate)
+            group["lr"].fill_(float(rate))
         else:
             group["lr"] = rate
 
 
-def _list_stages(scheduler: LRScheduler) -> list[LRScheduler]:
-    """Return all schedulers inside a SequentialLR or a ChainedScheduler."""
-    return [inner for stage in getattr(scheduler, "_schedulers", []) for inner in (stage, *_list_stages(stage))]
+def _list_stages(scheduler: LRScheduler, saved: SavedState) -> list[tuple[LRScheduler, SavedState]]:
+    """Return all schedulers inside a SequentialLR or a ChainedScheduler, each with its saved state."""
+    stages = zip(getattr(scheduler, "_schedulers", []), saved.get("_schedulers", []), strict=False)
+    return [inner for stage in stages for inner in (stage, *_list_stages(*stage))]
 
 
-def _read_rates(scheduler: LRScheduler, name: str, *, n_groups: int) -> list[float]:
-    """Return an attribute with a rate for each group, or [] if the scheduler lacks it, or the groups have changed."""
-    rates = vars(scheduler).get(name)
-    return rates if isinstance(rates, list) and len(rates) == n_groups else []
+def _has_loaded(scheduler: LRScheduler, name: str, saved: SavedState) -> bool:
+    """Return whether an attribute has the saved rates. A user's own load_state_dict() may have kept today's."""
+    return _are_same_rates(vars(scheduler).get(name), saved.get(name))
+
+
+def _are_same_rates(a: Any, b: Any) -> bool:
+    try:
+        return all(math.isclose(x, y, rel_tol=1e-6) for x, y in zip(a, b, strict=True))  # One may be in float32.
+    except (TypeError, ValueError):  # A list is missing, the groups have changed, or an optimizer has no rate.
+        return False
 
 
 def _find_setting(key: str, value: object, *, settings: Mapping[str, Any], earlier: Mapping[str, str]) -> str | None:

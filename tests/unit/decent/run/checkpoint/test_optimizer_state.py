@@ -278,8 +278,67 @@ def test_rate_that_a_plateau_has_halved_never_displaces_a_changed_one(lr, has_na
     scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
     scheduler.load_state_dict(saved_scheduler.state_dict())
     state.load_(saved)
-    state.continue_schedulers_([scheduler])
+    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
     assert optimizer.param_groups[0]["lr"] == pytest.approx(expected)
+
+
+def test_rate_that_the_loop_has_set_after_its_scheduler_stays():
+    def build_with_later_rate():
+        optimizer, _ = build_with(lr=0.1)
+        scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
+        for group in optimizer.param_groups:
+            group["lr"] = 0.8
+        return scheduler, OptimizerState(optimizer, {}, settings={"lr"})
+
+    saved_scheduler, saved = build_with_later_rate()
+    scheduler, state = build_with_later_rate()
+    state.load_(stored(saved))
+    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
+    assert scheduler.optimizer.param_groups[0]["lr"] == 0.8
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
+@pytest.mark.parametrize("shape", [(), (1,)])
+def test_scheduler_continues_a_rate_in_a_tensor(shape):
+    def build_with_scheduler():
+        optimizer, _ = build_with()
+        for group in optimizer.param_groups:
+            group["lr"] = torch.full(shape, 0.5)
+        scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (step + 1))
+        return scheduler, OptimizerState(optimizer, {}, settings={"lr"})
+
+    saved_scheduler, saved = build_with_scheduler()
+    for _ in range(3):
+        saved_scheduler.step()
+
+    scheduler, state = build_with_scheduler()
+    scheduler.load_state_dict(saved_scheduler.state_dict())
+    state.load_(stored(saved))
+    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
+    assert scheduler.optimizer.param_groups[0]["lr"].item() == 0.125
+
+
+def test_note_stays_if_version_0_10_has_recorded_a_rate_of_0():
+    optimizer, saved = build_with(lr=0.0)
+    optimizer.param_groups[0]["initial_lr"] = 0.05
+
+    module, optimizer, _ = build(["a", "b"], lr=0.0)
+    OptimizerState(optimizer, {"": module}, settings={"lr"}, peak_lr=0.1).load_(stored(saved))
+    assert optimizer.param_groups[0]["initial_lr"] == 0.05
+
+
+@pytest.mark.parametrize("are_views", [True, False])
+def test_pieces_from_the_first_step_are_views_only_if_they_were(are_views):
+    optimizer, saved = build_with()
+    flat = torch.arange(4.0)
+    pieces = [piece.detach() if are_views else piece.clone() for piece in flat.split(2)]
+    optimizer.param_groups[0].update(flat=flat, pieces=pieces)
+
+    optimizer, state = build_with()
+    state.load_(stored(saved))
+    group = optimizer.param_groups[0]
+    group["flat"].zero_()
+    assert group["pieces"][1].tolist() == ([0, 0] if are_views else [2, 3])
 
 
 def test_wrapper_that_has_only_the_groups_passes_the_state_on():
