@@ -1,4 +1,6 @@
-"""Scripts that use the library. Start with own_loop.py, or with plain_train.py for the paper's experiment in one file.
+"""Scripts that use the library. Start with own_loop.py, or plain_train.py for the paper's experiment in one file."""
 
-Without this file, an installed package that is also called `examples` would hide this one.
-"""
+from pkgutil import extend_path
+
+# Without this file, an installed package of the same name would hide this one. Users' own directories stay visible.
+__path__ = extend_path([], __name__)

@@ -1,4 +1,6 @@
-"""The tests, which CONTRIBUTING.md describes.
+"""The tests, which CONTRIBUTING.md describes."""
 
-Without this file, an installed package that is also called `tests` would hide this one.
-"""
+from pkgutil import extend_path
+
+# Without this file, an installed package of the same name would hide this one. Users' own directories stay visible.
+__path__ = extend_path([], __name__)
