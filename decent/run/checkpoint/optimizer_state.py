@@ -5,6 +5,7 @@ So each saved group gets these entries of format.GroupRecord:
 
     parameter_names   A parameter gets the state that was saved under its name.
     initial_values    An entry gets its saved value, unless the optimizer was built with another one than last time.
+    separate_lists    These lists never become views of a buffer. Only a group that has such a list gets this entry.
 
 The second rule needs no knowledge of the optimizer. A step count begins at 0 in both processes, so it continues. A
 constructor argument that the user has edited begins at another value, so it stays. The keys of the configuration always

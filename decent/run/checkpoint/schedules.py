@@ -11,7 +11,6 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from torch import Tensor
-from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler
 
 from decent.run.checkpoint.group_tensors import describe_value
@@ -38,7 +37,8 @@ def update_notes(
     """
     is_one_cycle = entries.keys() >= _ONE_CYCLE_NOTES
 
-    # An older train.py builds its groups with a rate of 0. Version 0.10 recorded that, which is no sign of a change.
+    # An older train.py builds its groups with a rate of 0, which version 0.10 recorded. That is no sign of a change, so
+    # the notes stay. With a factor of 0, however, the rate really was 0.
     had_no_rate = earlier.get("lr") in ("0", "0.0") and earlier.get("lr_factor") != "0.0"
 
     updated = {}
@@ -79,27 +79,23 @@ def continue_schedulers_(
 
     if len(outermost) == 1:  # Only the loop knows which of several has set the rates last.
         [scheduler] = outermost
-        saved = schedulers[scheduler]
-        loop_has_kept_rates = _are_same_rates(saved.get("_last_lr"), saved_rates)
-        if loop_has_kept_rates and _has_loaded(scheduler, "_last_lr", saved):
-            _set_rates_(scheduler.optimizer, _scale(saved["_last_lr"], factors))
+        last_rates = _list_loaded_rates(scheduler, "_last_lr", schedulers[scheduler], n_groups=len(factors))
+        groups = scheduler.optimizer.param_groups
+        for group, rate, saved_rate, factor in zip(groups, last_rates, saved_rates, factors, strict=False):
+            if _is_same_rate(rate, saved_rate):  # Otherwise the loop overrides the scheduler in this group.
+                _set_rate_(group, rate * factor)
 
     for scheduler, saved in {**schedulers, **stages}.items():
         for name in ("base_lrs", "max_lrs", "_last_lr"):
-            if _has_loaded(scheduler, name, saved) and len(saved[name]) == len(factors):
-                setattr(scheduler, name, _scale(saved[name], factors))
+            if rates := _list_loaded_rates(scheduler, name, saved, n_groups=len(factors)):
+                setattr(scheduler, name, [rate * factor for rate, factor in zip(rates, factors, strict=True)])
 
 
-def _scale(rates: Sequence[Rate], factors: Sequence[float]) -> list[Rate]:
-    return [rate * factor for rate, factor in zip(rates, factors, strict=True)]
-
-
-def _set_rates_(optimizer: Optimizer, rates: Sequence[Rate]) -> None:
-    for group, rate in zip(optimizer.param_groups, rates, strict=True):
-        if isinstance(group["lr"], Tensor):
-            group["lr"].fill_(float(rate))
-        else:
-            group["lr"] = rate
+def _set_rate_(group: dict[str, Any], rate: Rate) -> None:
+    if isinstance(group["lr"], Tensor):
+        group["lr"].fill_(float(rate))
+    else:
+        group["lr"] = rate
 
 
 def _list_stages(scheduler: LRScheduler, saved: SavedState) -> list[tuple[LRScheduler, SavedState]]:
@@ -108,16 +104,18 @@ def _list_stages(scheduler: LRScheduler, saved: SavedState) -> list[tuple[LRSche
     return [inner for stage in stages for inner in (stage, *_list_stages(*stage))]
 
 
-def _has_loaded(scheduler: LRScheduler, name: str, saved: SavedState) -> bool:
-    """Return whether an attribute has the saved rates. A user's own load_state_dict() may have kept today's."""
-    return _are_same_rates(vars(scheduler).get(name), saved.get(name))
+def _list_loaded_rates(scheduler: LRScheduler, name: str, saved: SavedState, *, n_groups: int) -> list[Rate]:
+    """Return an attribute with a saved rate for each group, or []. A user's load_state_dict() may keep today's."""
+    rates = vars(scheduler).get(name)
+    saved_rates = saved.get(name)
+    if not (isinstance(rates, list) and isinstance(saved_rates, list) and len(rates) == len(saved_rates) == n_groups):
+        return []
+    return rates if all(map(_is_same_rate, rates, saved_rates)) else []
 
 
-def _are_same_rates(a: Any, b: Any) -> bool:
-    try:
-        return all(math.isclose(x, y, rel_tol=1e-6) for x, y in zip(a, b, strict=True))  # One may be in float32.
-    except (TypeError, ValueError):  # A list is missing, the groups have changed, or an optimizer has no rate.
-        return False
+def _is_same_rate(a: object, b: object) -> bool:
+    """Return whether both are rates, which Adafactor's groups lack, and are equal up to float32's rounding."""
+    return isinstance(a, int | Rate) and isinstance(b, int | Rate) and math.isclose(a, b, rel_tol=1e-6)
 
 
 def _find_setting(key: str, value: object, *, settings: Mapping[str, Any], earlier: Mapping[str, str]) -> str | None:

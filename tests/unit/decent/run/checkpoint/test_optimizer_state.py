@@ -298,6 +298,24 @@ def test_rate_that_the_loop_has_set_after_its_scheduler_stays():
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
+def test_scheduler_continues_the_groups_that_the_loop_leaves_to_it():
+    def build_with_scheduler():
+        optimizer, _ = build_with(lr=0.1)
+        scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
+        return scheduler, OptimizerState(optimizer, {}, settings={"lr"})
+
+    saved_scheduler, saved = build_with_scheduler()
+    saved_scheduler.step()
+    saved_scheduler.optimizer.param_groups[1]["lr"] = 0.002
+
+    scheduler, state = build_with_scheduler()
+    scheduler.load_state_dict(saved_scheduler.state_dict())
+    state.load_(stored(saved))
+    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
+    assert [group["lr"] for group in scheduler.optimizer.param_groups] == [0.05, 0.1]
+
+
+@pytest.mark.filterwarnings("ignore:Detected call of")
 @pytest.mark.parametrize("shape", [(), (1,)])
 def test_scheduler_continues_a_rate_in_a_tensor(shape):
     def build_with_scheduler():
