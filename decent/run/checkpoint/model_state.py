@@ -19,7 +19,7 @@ class Differences(NamedTuple):
 
 def load_model_state_(module: nn.Module, weights: Mapping[str, Any]) -> Differences:
     """Load weights, and return how their names differ from the model's. Raise a RuntimeError for other misfits."""
-    with suppress(TypeError, ValueError, RuntimeError, KeyError):  # The method may not work as torch's does.
+    with suppress(Exception):  # The method may not work as torch's does. The second attempt raises any real error.
         missing, unexpected = module.load_state_dict(dict(weights), strict=False)
         if not unexpected:
             return Differences(_select_new(missing, module.state_dict(), weights), ignored=[], refused=[])

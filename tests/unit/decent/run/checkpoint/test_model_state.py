@@ -31,6 +31,12 @@ class Lenient(nn.Linear):
         super().load_state_dict(state, strict=False)
 
 
+class OnlyStrict(nn.Linear):
+    def load_state_dict(self, state, strict=True):
+        assert strict
+        return super().load_state_dict(state)
+
+
 class Resizing(nn.Linear):
     """Skips what does not fit, as for a head of another size."""
 
@@ -47,7 +53,9 @@ class DerivingBias(nn.Linear):
         return result
 
 
-@pytest.mark.parametrize("kind", [nn.Linear, Renaming, NeedingStrict, CopyingByHand, Lenient, Resizing, DerivingBias])
+@pytest.mark.parametrize(
+    "kind", [nn.Linear, Renaming, NeedingStrict, CopyingByHand, Lenient, OnlyStrict, Resizing, DerivingBias]
+)
 @pytest.mark.parametrize("new_names", [[], ["bias"]])
 def test_saved_weights_arrive_and_only_new_ones_are_reported(kind, new_names):
     module = kind(1, 1, bias=bool(new_names))
