@@ -76,6 +76,7 @@ def test_resumed_run_is_bitwise_identical(launcher, tmp_path, case):
         assert_equal(*(torch.load(disk.dir / "best_model.pth", weights_only=True) for disk in (resumed, expected)))
 
 
+@pytest.mark.extended
 def test_index_on_one_disk_serves_all_nodes(launcher, two_nodes, tmp_path):
     """A kill may leave only one index. The second node must not fall back to the mean because it lacks its own."""
     a, b = (rewind(run, tmp_path / run.log_dir.name) for run in two_nodes)
@@ -85,6 +86,7 @@ def test_index_on_one_disk_serves_all_nodes(launcher, two_nodes, tmp_path):
     assert steps_saved(b) == [5, 10, 12]
 
 
+@pytest.mark.extended
 def test_node_with_an_empty_disk_loses_no_steps(launcher, two_nodes, tmp_path):
     """Rank 0 is on a new node, and another node has the run. Then a third node joins."""
     surviving_disk = rewind(two_nodes[1], tmp_path / "b")
@@ -105,6 +107,7 @@ def test_node_with_an_empty_disk_loses_no_steps(launcher, two_nodes, tmp_path):
         assert_means(state["model"], [before[0]["model"]], atol=1e-7)
 
 
+@pytest.mark.extended
 def test_two_runs_of_one_name_are_refused(launcher, tmp_path):
     disks = [tmp_path / "a", tmp_path / "b"]
     for disk in disks:
@@ -112,6 +115,7 @@ def test_two_runs_of_one_name_are_refused(launcher, tmp_path):
     assert "different runs" in run_on_disks(launcher, disks, code=2)[0].stderr[0]
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("setting", "parts"),
     [

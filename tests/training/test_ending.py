@@ -92,6 +92,7 @@ def test_early_stopping_holds_across_a_resume_until_it_is_turned_off(launcher, o
     assert timeless(run_in(tmp_path / "a", launcher, *keys, "train.patience=None", n=n)) == whole
 
 
+@pytest.mark.extended
 def test_patience_counts_only_evaluations_that_were_made(launcher, overfitting, tmp_path):
     keys = (overfitting, "train.lr_schedule.name=constant", "train.lr_schedule.lr=0")  # The first loss stays the best.
     run_in(tmp_path, launcher, *keys, "log.eval_interval=10", "train.n_steps=20")
@@ -99,6 +100,7 @@ def test_patience_counts_only_evaluations_that_were_made(launcher, overfitting, 
     assert [metrics["step"] for metrics in run.metrics] == [10, 20, 21, 22, 23]
 
 
+@pytest.mark.extended
 def test_early_stopping_before_the_decay_of_wsd_gets_a_warning(launcher, overfitting):
     run = launcher.run(overfitting, *LONG, "train.patience=1", "train.lr_schedule.name=wsd", code=0)
     assert any("WARNING" in line and "had not begun to decay" in line for line in run.log)
