@@ -11,6 +11,7 @@ from decent.run.checkpoint.storage import map_tensors
 from decent.run.checkpoint.unnamed_state import PositionsDiffer
 from optim.muon import Muon
 from tests.support.checkpoints import assert_equal
+from tests.support.samples import FILES
 
 
 class Counting(torch.optim.Optimizer):
@@ -282,6 +283,15 @@ def test_rate_that_a_plateau_has_halved_never_displaces_a_changed_one(lr, has_na
     assert optimizer.param_groups[0]["lr"] == pytest.approx(expected)
 
 
+def resume_groups(saved_scheduler, saved_state, *, rebuild):
+    """Load a scheduler and its optimizer's state into new ones from `rebuild`, and return that optimizer's groups."""
+    scheduler, state = rebuild()
+    scheduler.load_state_dict(saved_scheduler.state_dict())
+    state.load_(stored(saved_state))
+    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
+    return scheduler.optimizer.param_groups
+
+
 def test_rate_that_the_loop_has_set_after_its_scheduler_stays():
     def build_with_later_rate():
         optimizer, _ = build_with(lr=0.1)
@@ -290,11 +300,8 @@ def test_rate_that_the_loop_has_set_after_its_scheduler_stays():
             group["lr"] = 0.8
         return scheduler, OptimizerState(optimizer, {}, settings={"lr"})
 
-    saved_scheduler, saved = build_with_later_rate()
-    scheduler, state = build_with_later_rate()
-    state.load_(stored(saved))
-    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
-    assert scheduler.optimizer.param_groups[0]["lr"] == 0.8
+    groups = resume_groups(*build_with_later_rate(), rebuild=build_with_later_rate)
+    assert groups[0]["lr"] == 0.8
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
@@ -304,15 +311,12 @@ def test_scheduler_continues_the_groups_that_the_loop_leaves_to_it():
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
         return scheduler, OptimizerState(optimizer, {}, settings={"lr"})
 
-    saved_scheduler, saved = build_with_scheduler()
-    saved_scheduler.step()
-    saved_scheduler.optimizer.param_groups[1]["lr"] = 0.002
-
     scheduler, state = build_with_scheduler()
-    scheduler.load_state_dict(saved_scheduler.state_dict())
-    state.load_(stored(saved))
-    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
-    assert [group["lr"] for group in scheduler.optimizer.param_groups] == [0.05, 0.1]
+    scheduler.step()
+    scheduler.optimizer.param_groups[1]["lr"] = 0.002
+
+    groups = resume_groups(scheduler, state, rebuild=build_with_scheduler)
+    assert [group["lr"] for group in groups] == [0.05, 0.1]
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
@@ -325,15 +329,12 @@ def test_scheduler_continues_a_rate_in_a_tensor(shape):
         scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (step + 1))
         return scheduler, OptimizerState(optimizer, {}, settings={"lr"})
 
-    saved_scheduler, saved = build_with_scheduler()
-    for _ in range(3):
-        saved_scheduler.step()
-
     scheduler, state = build_with_scheduler()
-    scheduler.load_state_dict(saved_scheduler.state_dict())
-    state.load_(stored(saved))
-    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
-    assert scheduler.optimizer.param_groups[0]["lr"].item() == 0.125
+    for _ in range(3):
+        scheduler.step()
+
+    groups = resume_groups(scheduler, state, rebuild=build_with_scheduler)
+    assert groups[0]["lr"].item() == 0.125
 
 
 def test_note_stays_if_version_0_10_has_recorded_a_rate_of_0():
@@ -357,6 +358,16 @@ def test_pieces_from_the_first_step_are_views_only_if_they_were(are_views):
     group = optimizer.param_groups[0]
     group["flat"].zero_()
     assert group["pieces"][1].tolist() == ([0, 0] if are_views else [2, 3])
+
+
+def test_state_of_fffa20aa_keeps_its_views_and_its_copies():
+    optimizer, state = build_with()
+    state.load_(torch.load(FILES / "fffa20aa/optimizer.pt", weights_only=True))
+
+    group = optimizer.param_groups[0]
+    group["flat"].add_(10)
+    assert torch.cat(group["views"]).tolist() == [10, 11, 12, 13]
+    assert torch.cat(group["copies"]).tolist() == [0, 1, 2, 3]
 
 
 def test_wrapper_that_has_only_the_groups_passes_the_state_on():
