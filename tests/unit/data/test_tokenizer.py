@@ -37,11 +37,13 @@ def test_the_vocabulary_is_gpt2s(monkeypatch):
     assert (gpt2_encoding().n_vocab, gpt2_encoding().eot_token) == (50257, 50256)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize("name", HOSTILE)
 def test_hostile_text_has_the_ids_of_encode_ordinary(name):
     assert encode(HOSTILE[name]).tolist() == gpt2_encoding().encode_ordinary(HOSTILE[name])
 
 
+@pytest.mark.extended
 def test_long_whitespace_runs_are_split_at_token_boundaries():
     for n, end in [(600_000, " x"), (600_000, "\nx"), (600_000, "x")]:  # on these it does not yet
         text = "a" + " " * n + end

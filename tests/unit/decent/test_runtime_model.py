@@ -206,6 +206,7 @@ def test_islands_that_do_not_fit_the_nodes_are_refused():
         predict(Cluster(3, 4, 1e9), Work(0.1, 0.2, 0, 100), Method(3))
 
 
+@pytest.mark.extended
 def test_thousand_steps_of_4096_workers_take_seconds():
     start_s = time.process_time()
     end_times(Cluster(1024, 4, 1e9), Work(0.1, 0.2, 0, 1e8), Method(1, 1, AER), np.ones((1000, 4096)))
