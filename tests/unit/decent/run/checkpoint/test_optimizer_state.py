@@ -267,6 +267,13 @@ def test_large_buffer_for_another_number_of_workers_keeps_its_shape():
     assert optimizer.param_groups[0]["buffer"].shape == (16, 1000)
 
 
+def resume_(scheduler, state, *, saved_scheduler, saved):
+    """Load a scheduler and its optimizer's state, and continue the schedule."""
+    scheduler.load_state_dict(saved_scheduler.state_dict())
+    state.load_(saved)
+    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
+
+
 @pytest.mark.parametrize(("lr", "has_names", "expected"), [(0.1, True, 0.05), (0.02, True, 0.01), (0.02, False, 0.02)])
 def test_rate_that_a_plateau_has_halved_never_displaces_a_changed_one(lr, has_names, expected):
     optimizer, state = build_with(lr=0.1)
@@ -277,19 +284,8 @@ def test_rate_that_a_plateau_has_halved_never_displaces_a_changed_one(lr, has_na
 
     optimizer, state = build_with(lr=lr)
     scheduler = torch.optim.lr_scheduler.ReduceLROnPlateau(optimizer)
-    scheduler.load_state_dict(saved_scheduler.state_dict())
-    state.load_(saved)
-    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
+    resume_(scheduler, state, saved_scheduler=saved_scheduler, saved=saved)
     assert optimizer.param_groups[0]["lr"] == pytest.approx(expected)
-
-
-def resume_groups(saved_scheduler, saved_state, *, rebuild):
-    """Load a scheduler and its optimizer's state into new ones from `rebuild`, and return that optimizer's groups."""
-    scheduler, state = rebuild()
-    scheduler.load_state_dict(saved_scheduler.state_dict())
-    state.load_(stored(saved_state))
-    state.continue_schedulers_([(scheduler, saved_scheduler.state_dict())])
-    return scheduler.optimizer.param_groups
 
 
 def test_rate_that_the_loop_has_set_after_its_scheduler_stays():
@@ -300,8 +296,10 @@ def test_rate_that_the_loop_has_set_after_its_scheduler_stays():
             group["lr"] = 0.8
         return scheduler, OptimizerState(optimizer, {}, settings={"lr"})
 
-    groups = resume_groups(*build_with_later_rate(), rebuild=build_with_later_rate)
-    assert groups[0]["lr"] == 0.8
+    saved_scheduler, saved = build_with_later_rate()
+    scheduler, state = build_with_later_rate()
+    resume_(scheduler, state, saved_scheduler=saved_scheduler, saved=stored(saved))
+    assert scheduler.optimizer.param_groups[0]["lr"] == 0.8
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
@@ -311,12 +309,13 @@ def test_scheduler_continues_the_groups_that_the_loop_leaves_to_it():
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, gamma=0.5)
         return scheduler, OptimizerState(optimizer, {}, settings={"lr"})
 
-    scheduler, state = build_with_scheduler()
-    scheduler.step()
-    scheduler.optimizer.param_groups[1]["lr"] = 0.002
+    saved_scheduler, saved = build_with_scheduler()
+    saved_scheduler.step()
+    saved_scheduler.optimizer.param_groups[1]["lr"] = 0.002
 
-    groups = resume_groups(scheduler, state, rebuild=build_with_scheduler)
-    assert [group["lr"] for group in groups] == [0.05, 0.1]
+    scheduler, state = build_with_scheduler()
+    resume_(scheduler, state, saved_scheduler=saved_scheduler, saved=stored(saved))
+    assert [group["lr"] for group in scheduler.optimizer.param_groups] == [0.05, 0.1]
 
 
 @pytest.mark.filterwarnings("ignore:Detected call of")
@@ -329,12 +328,13 @@ def test_scheduler_continues_a_rate_in_a_tensor(shape):
         scheduler = torch.optim.lr_scheduler.LambdaLR(optimizer, lambda step: 1 / (step + 1))
         return scheduler, OptimizerState(optimizer, {}, settings={"lr"})
 
-    scheduler, state = build_with_scheduler()
+    saved_scheduler, saved = build_with_scheduler()
     for _ in range(3):
-        scheduler.step()
+        saved_scheduler.step()
 
-    groups = resume_groups(scheduler, state, rebuild=build_with_scheduler)
-    assert groups[0]["lr"].item() == 0.125
+    scheduler, state = build_with_scheduler()
+    resume_(scheduler, state, saved_scheduler=saved_scheduler, saved=stored(saved))
+    assert scheduler.optimizer.param_groups[0]["lr"].item() == 0.125
 
 
 def test_note_stays_if_version_0_10_has_recorded_a_rate_of_0():
