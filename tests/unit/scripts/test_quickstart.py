@@ -88,3 +88,10 @@ def test_newer_python_is_refused_only_if_pip_finds_no_torch(tmp_path, minor, pip
     assert result.returncode == exit_code
     assert expected in result.stderr
     assert len(result.stderr.splitlines()) == (1 if exit_code else 0)
+
+
+def test_killed_pip_does_not_end_the_script_silently(tmp_path):
+    write_python(tmp_path / "python", 14, pip_error="$(kill -KILL $$)")
+    result = run_bash("-euc", ". scripts/environment.sh; add_packages requirements.txt", programs=tmp_path, cwd=ROOT)
+    assert result.returncode == 1
+    assert f"{tmp_path} ended with code 137" in result.stderr
