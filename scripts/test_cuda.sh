@@ -8,6 +8,5 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/cuda_environment.sh
 
-# One process compiles the models of the real size, while the other runs the remaining files. A test may write gigabytes,
-# which stay only if it fails.
-run_pytest -n 2 --dist loadfile -o tmp_path_retention_policy=failed -m null_gpu --tb=short tests/null_gpu "$@"
+# One process compiles the models of the real size, while the other runs the remaining files.
+run_pytest -n 2 --dist loadfile -m null_gpu --tb=short tests/null_gpu "$@"
