@@ -14,8 +14,6 @@ from data.loader import CPU, TokenDataset, WindowDataset
 from data.sampling import shuffled_epochs
 from data.token_files import TOKEN
 
-pytestmark = pytest.mark.extended
-
 N_TOKENS = 1000
 seeds = st.integers(0, 2**63 - 1)
 
@@ -41,6 +39,7 @@ def test_every_epoch_is_a_permutation(seed, n, epoch):
         assert order[:n].tolist() != order[n:].tolist()
 
 
+@pytest.mark.extended
 def test_all_orders_of_a_tiny_corpus_are_equally_likely():
     orders = shuffled_epochs(42, 0, range(3 * 1200), n=3).reshape(-1, 3)
     counts = np.array(list(collections.Counter(map(tuple, orders)).values()))
@@ -48,6 +47,7 @@ def test_all_orders_of_a_tiny_corpus_are_equally_likely():
     assert ((counts - 200) ** 2 / 200).sum() < 25.7  # chi-square, 5 degrees of freedom: exceeded once in 10,000 seeds
 
 
+@pytest.mark.extended
 def test_neighbors_in_an_epoch_come_from_unrelated_places():
     n = 8_823_811  # the sequences of OpenWebText
     tenths = shuffled_epochs(42, 0, range(20_000), n=n) * 10 // n
@@ -55,6 +55,7 @@ def test_neighbors_in_an_epoch_come_from_unrelated_places():
     assert ((counts - 100) ** 2 / 100).sum() < 160  # chi-square, 99 degrees of freedom: exceeded once in 10,000 seeds
 
 
+@pytest.mark.extended
 def test_memory_does_not_depend_on_the_corpus():
     tracemalloc.start()
     order = shuffled_epochs(42, 0, range(10**15 - 240, 10**15 + 240), n=10**15)
@@ -116,6 +117,7 @@ def test_evaluation_does_not_depend_on_the_sampling(data_dir):
     assert random.identity == epochs.identity
 
 
+@pytest.mark.extended
 def test_a_synthetic_dataset_has_epochs_if_it_states_its_size():
     class Counting(WindowDataset):
         def make_windows(self, split, numbers):
@@ -129,6 +131,7 @@ def test_a_synthetic_dataset_has_epochs_if_it_states_its_size():
     assert sorted(read_targets(dataset, range(3), 10).flatten().tolist()) == list(range(30))
 
 
+@pytest.mark.extended
 def test_an_unknown_sampling_is_refused(data_dir):
     with pytest.raises(ValueError, match=r"""sampling must be "random" or "epochs", got 'epoch'"""):
         TokenDataset(data_dir, 8, 42, sampling="epoch")

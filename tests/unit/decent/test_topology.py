@@ -218,6 +218,13 @@ def test_other_directed_topologies_cannot_be_made_symmetric():
         make_symmetric(replace(build_topology("exp", 3, 1), name="mine"))
 
 
+@given(st.integers(1, 12), st.integers(0, 1000))
+def test_consecutive_fragments_are_in_consecutive_rounds(n_fragments, cycle):
+    """Otherwise the same nodes would use the network in consecutive steps."""
+    steps = range(cycle * n_fragments, (cycle + 1) * n_fragments)
+    assert [choose_part(step, n_fragments) for step in steps] == [(i, cycle + i) for i in range(n_fragments)]
+
+
 @given(st.sampled_from([2, 4, 8, 16]), st.lists(st.tuples(st.integers(1, 12), st.integers(1, 20)), min_size=1))
 def test_blocks_see_their_rounds_in_order_however_the_fragments_change(n, phases):
     """Once the number of fragments stays, no block waits for longer than one period."""
