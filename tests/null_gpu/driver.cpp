@@ -261,17 +261,20 @@ int cublasLtMatmulAlgoGetHeuristic(void*, void*, void*, void*, void*, void*, voi
     return answer(n_algorithms, 1);
 }
 
-// NCCL connects to nobody, and sends nothing.
-int ncclCommInitRankConfig(void** communicator) {
+// NCCL connects to nobody, and sends nothing. A communicator holds only its size, by which torch divides.
+int ncclCommInitRankConfig(int** communicator, int size) {
     count("nccl_starts");
-    return answer(communicator, new_handle());
+    return answer(communicator, new int(size));
 }
 
-int ncclAllReduce(void*, void*, size_t n_elements) {
+int ncclAllReduce(void*, void*, size_t n_elements, int, int, int*, int* stream_priority) {
+    if (stream_priority && *stream_priority < 0) count("high_priority_all_reduces");
     return count("all_reduce_" + std::to_string(n_elements));
 }
 
-int ncclCommSplit(void*, int, int, void** communicator) { return answer(communicator, new_handle()); }
+// The size of the part is unknown without the other ranks, so it gets that of the whole.
+int ncclCommSplit(int* whole, int, int, int** part) { return answer(part, new int(*whole)); }
+int ncclCommCount(int* communicator, int* size) { return answer(size, *communicator); }
 int ncclCommGetAsyncError(void*, int* error) { return answer(error, 0); }
 
 // --- Memory ---
@@ -342,7 +345,10 @@ cudaError_t cudaDeviceGetStreamPriorityRange(int* lowest, int* highest) {
     return answer(highest, -5);
 }
 
-cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int) { return answer(stream, new_handle()); }
+cudaError_t cudaStreamCreateWithPriority(cudaStream_t* stream, unsigned, int priority) {
+    return answer(stream, new int(priority));
+}
+
 cudaError_t cudaStreamIsCapturing(cudaStream_t, cudaStreamCaptureStatus* status) { return answer(status, 0); }
 
 cudaError_t cudaStreamGetCaptureInfo(

@@ -107,3 +107,10 @@ def test_evaluation_averages_in_pieces_that_each_get_the_full_timeout(launcher, 
     counts = record.of("evaluation")[-1].counts
     assert record.stages[0].counts["nccl_starts"]
     assert max(int(key.removeprefix("all_reduce_")) for key in counts if key.startswith("all_reduce_")) == 2**22
+
+
+@pytest.mark.parametrize("setting", ["", "0"])
+def test_ddps_all_reduce_overtakes_the_models_kernels_unless_the_user_turns_that_off(launcher, tmp_path, setting):
+    env = {"TORCH_NCCL_HIGH_PRIORITY": setting}
+    record, _ = train(launcher, tmp_path, [A100] * 2, "train.backend=pytorchddp", "train.n_steps=3", env=env)
+    assert bool(record.of("step")[-1].counts["high_priority_all_reduces"]) == (setting != "0")

@@ -331,7 +331,7 @@ class Logits(torch.nn.Module):
 
 @pytest.mark.extended
 @pytest.mark.filterwarnings("ignore::torch.jit.TracerWarning", "ignore::DeprecationWarning", "ignore::FutureWarning")
-@pytest.mark.parametrize("capture", ["export", "trace"])
+@pytest.mark.parametrize("capture", ["export", "trace"] if hasattr(torch.jit, "trace") else ["export"])
 def test_captured_model_takes_any_length(capture):
     model = Logits(tiny(n_layers=1)).eval()
     example = (tokens(1, 5),)

@@ -22,7 +22,7 @@ using std::string, std::to_string, std::vector;
 namespace {
 
 // The values are those of nccl.h.
-enum Result { SUCCESS = 0, INVALID_USAGE = 5 };
+enum Result { SUCCESS = 0, INVALID_USAGE = 5, REMOTE_ERROR = 6 };
 enum Reduction { SUM = 0, MAX = 2, MIN = 3 };
 enum Type { INT8, UINT8, INT32, UINT32, INT64, UINT64, FLOAT16, FLOAT32, FLOAT64, BFLOAT16 };
 constexpr size_t TYPE_BYTES[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2};
@@ -143,6 +143,14 @@ void reduce(string& total, const string& other, const Call& call) {
 
 void deliver(const Call& call) {
     if (!call.output) return;
+
+    if (call.kind == "all_to_all") {
+        size_t shard_bytes = call.output_bytes() / call.n_seats();
+        for (int seat = 0; seat < call.n_seats(); seat++) {
+            fetch(call.key, seat).copy((char*)call.output + seat * shard_bytes, shard_bytes, call.seat() * shard_bytes);
+        }
+        return;
+    }
 
     string result = fetch(call.key, call.kind == "broadcast" ? call.peer : 0);
     for (int seat = 1; seat < call.n_seats(); seat++) {
@@ -268,6 +276,12 @@ Result ncclCommUserRank(Communicator* communicator, int* rank) {
     return SUCCESS;
 }
 
+// A test breaks the network by creating this file.
+Result ncclCommGetAsyncError(Communicator*, Result* error) {
+    *error = access(shared_path("network-is-broken").c_str(), F_OK) ? SUCCESS : REMOTE_ERROR;
+    return SUCCESS;
+}
+
 const char* ncclGetLastError(Communicator*) { return "two ranks have the same GPU"; }
 
 Result ncclGroupStart() {
@@ -300,6 +314,10 @@ Result ncclBcast(void* x, size_t n, Type type, int root, Communicator* c, cudaSt
 
 Result ncclAllGather(void* in, void* out, size_t n, Type type, Communicator* c, cudaStream_t stream) {
     return add({"gather", in, out, n, type, c, stream});
+}
+
+Result ncclAlltoAll(void* in, void* out, size_t n_per_rank, Type type, Communicator* c, cudaStream_t stream) {
+    return add({"all_to_all", in, out, n_per_rank * c->size, type, c, stream});
 }
 
 Result ncclSend(void* in, size_t n, Type type, int peer, Communicator* c, cudaStream_t stream) {

@@ -1,10 +1,11 @@
 """The flight recorder of torch's NCCL backend can be dumped, and that costs no emergency checkpoint."""
 
 import os
+import re
 import time
+from pathlib import Path
 
 import pytest
-from torch.distributed import TCPStore
 
 from decent import DecentDP
 from tests.null_gpu.cluster.launches import GOSSIP, TIMEOUT_S, launch
@@ -15,11 +16,13 @@ from tests.support.launcher import wait_until
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(2 * TIMEOUT_S)]
 
+RECORDED_CALL = re.compile(rb"nccl2?:broadcast")  # The new backend is called nccl2.
+
 
 def request_dump_after_an_error():
-    """This is what torch's watchdog does after an error of NCCL."""
-    store = TCPStore(os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
-    store.set("exception_dump", bytes(4))
+    """Make NCCL report an error to torch's watchdog."""
+    time.sleep(1)  # The other rank must be waiting in its next exchange.
+    Path(os.environ["NULL_GPU_DIR"], "network-is-broken").touch()
 
 
 def request_dump_through_the_pipes():
@@ -28,7 +31,7 @@ def request_dump_through_the_pipes():
 
 
 def wait_for_both_dumps(directory):
-    wait_until(lambda: sum(b"nccl:" in path.read_bytes() for path in directory.glob("dump*")) == 2)
+    wait_until(lambda: sum(bool(RECORDED_CALL.search(path.read_bytes())) for path in directory.glob("dump*")) == 2)
     time.sleep(2)
 
 

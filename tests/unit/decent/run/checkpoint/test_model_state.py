@@ -89,6 +89,7 @@ def test_weight_that_the_model_derives_is_new_unless_it_equals_the_saved_one(sav
     assert module.bias.item() == 7
 
 
+@pytest.mark.skipif(not hasattr(torch.jit, "script"), reason="torch 2.16 has removed TorchScript")
 @pytest.mark.filterwarnings("ignore:.*torch.jit.script")
 def test_scripted_model_loads():
     module = torch.jit.script(nn.Linear(1, 1, bias=False))
