@@ -1,6 +1,7 @@
 """Finding the nodes under a launcher that numbers a node's workers, but does not set LOCAL_WORLD_SIZE.
 
 Azure ML and the usual wrappers for LSF and PBS are such launchers. Without a count, every worker would be a node.
+Under any launcher, a node's ranks must be consecutive, which they are not if mpiexec deals them to the hosts in turn.
 """
 
 import os
@@ -32,19 +33,34 @@ def count_node_sizes(places: Sequence[Place]) -> tuple[int, ...]:
     return tuple(sizes)
 
 
+def are_dealt_in_turn(places: Sequence[Place]) -> bool:
+    """Return whether any host continues its local ranks after a worker of another host."""
+    hosts = [place.host for place in places]
+    return any(
+        place.local_rank > 0 and place.host != hosts[rank - 1] and place.host in hosts[:rank]
+        for rank, place in enumerate(places)
+    )
+
+
 def with_counted_nodes(world: World, require_fit: Callable[[World], object]) -> tuple[World, str | None]:
     """Return the world with the nodes that the local ranks show, or else unchanged, with a warning. A collective.
 
     Args:
         require_fit: raises a ValueError, on all ranks alike, if the configuration cannot run on a world's nodes.
     """
-    every_worker_is_a_node = world.world_size > 1 and max(world.find_node_sizes()) == 1
-    if not every_worker_is_a_node:
-        return world, None
+    is_own_node = os.environ.get("LOCAL_WORLD_SIZE") == "1"  # A size that is set has precedence.
+    local_rank = 0 if is_own_node else world.local_rank
+    per_rank = world.all_gather((machine_name(), local_rank, world.local_world_size))
+    places = [Place(host, local_rank) for host, local_rank, _ in per_rank]
 
-    local_rank = 0 if os.environ.get("LOCAL_WORLD_SIZE") else world.local_rank  # A size that is set has precedence.
-    places = [Place(*place) for place in world.all_gather((machine_name(), local_rank))]
-    if not any(place.local_rank for place in places):
+    if are_dealt_in_turn(places):
+        return world, (
+            "The ranks are dealt to the hosts in turn, so the topology does not see the real nodes, and may send "
+            "several times as much between them: give each host consecutive ranks, as with mpiexec's -ppn 4"
+        )
+
+    has_node_sizes = any(size > 1 for _, _, size in per_rank)
+    if has_node_sizes or not any(place.local_rank for place in places):
         return world, None
 
     try:

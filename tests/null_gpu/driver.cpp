@@ -71,6 +71,13 @@ const Card& card() {
     abort();
 }
 
+// Returns the number that a visible GPU has on its node.
+int physical_number(int device) {
+    const char* entry = getenv("CUDA_VISIBLE_DEVICES");
+    for (; entry && device > 0; device--) entry = strchr(entry, ',') + 1;
+    return entry ? atoi(entry) : 0;
+}
+
 size_t total_bytes() { return setting("NULL_GPU_GIB", 24) * (1 << 30); }
 size_t free_bytes() { return total_bytes() - std::min(total_bytes(), state().used_bytes); }
 
@@ -193,8 +200,9 @@ cudaError_t cudaGetDeviceCount(int* n) {
     return *n ? cudaSuccess : cudaErrorNoDevice;
 }
 
-cudaError_t cudaGetDeviceProperties(cudaDeviceProp* p, int) {
+cudaError_t cudaGetDeviceProperties(cudaDeviceProp* p, int device) {
     *p = {};
+    p->uuid.bytes[0] = physical_number(device);
     strcpy(p->name, card().name);
     p->totalGlobalMem = total_bytes();
     p->major = attribute(cudaDevAttrComputeCapabilityMajor);

@@ -3,17 +3,18 @@
 import json
 import os
 import signal
+import socket
 import sys
 import time
 
 import pytest
 import torch
 
-from decent import DecentDP
+from decent import DecentDP, World
 from decent.run.hardware import device
 from tests.support.checkpoints import SAVING, rewind, run_in
 from tests.support.faults.processes import send_signal, set_variables
-from tests.support.injection import inject
+from tests.support.injection import current_rank, inject
 from tests.support.launcher import timeless
 
 pytestmark = pytest.mark.extended
@@ -44,6 +45,46 @@ def test_nodes_are_counted_from_the_local_ranks(launcher, key):
     counted = launcher.run(key, n=4, nodes=2, first=WITHOUT_NODE_SIZE)
     assert timeless(counted) == timeless(launcher.run(key, n=4, nodes=2))
     assert "4 workers on 2 nodes" in counted.stderr[0]
+
+
+def rename_variables(*mpi_names):
+    """Give torchrun's variables the names of an MPI."""
+    for name, mpi_name in zip(("RANK", "WORLD_SIZE", "LOCAL_RANK", "LOCAL_WORLD_SIZE"), mpi_names, strict=True):
+        os.environ[mpi_name] = os.environ.pop(name)
+
+
+OPEN_MPI = [f"OMPI_COMM_WORLD_{name}" for name in ("RANK", "SIZE", "LOCAL_RANK", "LOCAL_SIZE")]
+MPICH = ["PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"]
+
+
+@pytest.mark.parametrize("names", [OPEN_MPI, MPICH], ids=["Open MPI", "MPICH"])
+def test_processes_of_mpiexec_train_as_torchruns_workers_do(launcher, names):
+    run = launcher.run("train.topology=None", n=4, nodes=2, first=inject(rename_variables, *names))
+    assert timeless(run) == timeless(launcher.compare_with("train.topology=None", n=4, nodes=2))
+    assert "4 workers on 2 nodes" in run.stderr[0]
+
+
+def test_processes_of_mpiexec_are_told_to_pass_the_address(launcher):
+    assert "MASTER_ADDR" in launcher.run(env=dict(zip(MPICH, "0202", strict=True))).error_line()
+
+
+def test_own_loop_gets_no_ranks_from_mpiexec(monkeypatch):
+    for name, value in {**dict(zip(MPICH, "1212", strict=True)), "MASTER_ADDR": "127.0.0.1"}.items():
+        monkeypatch.setenv(name, value)
+    assert World.from_env().world_size == 1
+
+
+def deal_ranks_in_turn():
+    local_rank, host = divmod(current_rank(), 2)
+    os.environ["LOCAL_RANK"] = str(local_rank)
+    socket.gethostname = lambda: f"host{host}"
+
+
+@pytest.mark.parametrize(("node_size", "warns"), [("", True), ("2", True), ("1", False)])
+def test_ranks_that_are_dealt_to_the_hosts_in_turn_get_a_warning(launcher, node_size, warns):
+    first = inject(deal_ranks_in_turn) + inject(set_variables, LOCAL_WORLD_SIZE=node_size)
+    run = launcher.run("train.n_steps=3", n=4, nodes=2, first=first, code=0)
+    assert any("WARNING" in line and "in turn" in line for line in run.log) == warns
 
 
 def test_topology_that_does_not_fit_the_counted_nodes_keeps_one_worker_per_node(launcher):

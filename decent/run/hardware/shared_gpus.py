@@ -5,9 +5,9 @@ so they communicate through host memory. Nothing divides the GPU's memory, so ea
 """
 
 import math
+from collections import Counter
 from dataclasses import replace
 
-from decent.ranks.launch import number_nodes
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.hardware import memory
@@ -34,19 +34,19 @@ def divide_gpus(world: World, cfg: Config) -> World:
 
 
 def _count_gpus(world: World) -> World:
-    """Return the World with the numbers of GPUs on which each node's workers agree. A collective."""
-    # A node's first worker cannot tell a single GPU from torchrun's --virtual-local-rank, and may assume too many.
-    seen = world.all_gather((world.n_gpus, world.local_world_size))
-    nodes = number_nodes([n_workers for _, n_workers in seen])
+    """Return the World with the number of devices, and the most workers on any of this node's. A collective."""
+    nodes = world.find_nodes()
+    node = nodes[world.rank]
 
-    devices_by_node: dict[int, int] = {}
-    for node, (n_gpus, n_workers) in zip(nodes, seen, strict=True):
-        n_devices = n_gpus or n_workers  # A worker on a CPU counts as one.
-        fewest_so_far = devices_by_node.get(node, n_workers)
-        devices_by_node[node] = min(fewest_so_far, n_devices)
+    if world.device.type == "cuda":
+        device = world.gpu_id or f"GPU {world.device.index} of node {node}"
+    else:
+        device = f"CPU of rank {world.rank}"
+    devices = world.all_gather(device)
 
-    workers_per_gpu = math.ceil(world.local_world_size / devices_by_node[nodes[world.rank]])
-    return replace(world, workers_per_gpu=workers_per_gpu, n_devices=sum(devices_by_node.values()))
+    n_workers = Counter(devices)
+    workers_per_gpu = max(n_workers[devices[rank]] for rank in range(world.world_size) if nodes[rank] == node)
+    return replace(world, workers_per_gpu=workers_per_gpu, n_devices=len(n_workers))
 
 
 def _require_room(cfg: Config, world: World, free_bytes: int) -> None:

@@ -107,7 +107,11 @@ vector<string> meet(const string& key, int rank, int size, const string& value) 
 Result create(Communicator** communicator, const string& name, int rank, int size) {
     int device;
     cudaGetDevice(&device);
-    vector<string> gpus = meet(name + ":create", rank, size, getenv("NCCL_HOSTID") + (":" + to_string(device)));
+    cudaDeviceProp properties;
+    cudaGetDeviceProperties(&properties, device);
+
+    string gpu = getenv("NCCL_HOSTID") + (":" + to_string(properties.uuid.bytes[0]));
+    vector<string> gpus = meet(name + ":create", rank, size, gpu);
     if (std::set(gpus.begin(), gpus.end()).size() < gpus.size()) return INVALID_USAGE;
 
     *communicator = new Communicator{name, rank, size};

@@ -1,5 +1,6 @@
 """train.share_gpus: several workers on each GPU. ../test_configurations.py tries it at the real size."""
 
+import os
 import re
 import signal
 import sys
@@ -11,7 +12,7 @@ from decent import DecentDP, World
 from tests.null_gpu.cluster.launches import DDP, GOSSIP, N_STEPS, TIMEOUT_S, launch, launch_on_cpus
 from tests.support.checkpoints import assert_equal, steps_saved
 from tests.support.faults.processes import send_signal, set_variables
-from tests.support.injection import inject
+from tests.support.injection import current_rank, inject
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(3 * TIMEOUT_S)]
 
@@ -101,3 +102,34 @@ def test_workers_never_share_without_the_key(cluster_launcher, tmp_path, gpus):
     line = launch(cluster_launcher, tmp_path, GOSSIP, gpus=gpus, is_sound=False).run.error_line()
     assert f"4 workers on a node with {gpus} GPUs" in line
     assert SHARE in line
+
+
+def show_one_gpu(gpus, *, sets_node_size):
+    """This is what a wrapper under mpiexec does."""
+    os.environ["CUDA_VISIBLE_DEVICES"] = gpus[current_rank()]
+    if not sets_node_size:
+        del os.environ["LOCAL_WORLD_SIZE"]
+
+
+WITH_AND_WITHOUT_NODE_SIZE = pytest.mark.parametrize("sets_node_size", [True, False])
+
+
+@WITH_AND_WITHOUT_NODE_SIZE
+def test_workers_that_see_only_their_own_gpu_do_not_share(cluster_launcher, tmp_path, sets_node_size):
+    wrapper = inject(show_one_gpu, "1010", sets_node_size=sets_node_size)
+    own = launch(cluster_launcher, tmp_path, GOSSIP, SHARE, nodes=2, gpus=2, first=wrapper)
+
+    assert own.nccl_calls
+    assert "Shared GPUs" not in own.run.stderr[0]
+    assert_equal(own.parameters, launch_on_cpus(cluster_launcher, GOSSIP, nodes=2).parameters)
+
+
+@WITH_AND_WITHOUT_NODE_SIZE
+def test_workers_that_see_the_same_single_gpu_need_the_key(cluster_launcher, tmp_path, sets_node_size):
+    wrapper = inject(show_one_gpu, "0011", sets_node_size=sets_node_size)
+    refused = launch(cluster_launcher, tmp_path, GOSSIP, gpus=2, first=wrapper, is_sound=False).run
+    assert "4 workers on a node with 2 GPUs" in refused.error_line()
+
+    shared = launch(cluster_launcher, tmp_path, GOSSIP, SHARE, "train.n_steps=3", gpus=2, first=wrapper)
+    assert shared.nccl_calls == []
+    assert "4 workers take turns on 2," in shared.run.stderr[0]

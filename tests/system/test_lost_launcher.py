@@ -1,0 +1,89 @@
+"""train.py's workers save and exit when their launcher is killed, and only then."""
+
+import os
+import signal
+import subprocess
+import sys
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from tests.support.checkpoints import run_in, steps_saved
+from tests.support.launcher import ROOT, wait_until
+
+pytestmark = [pytest.mark.linux, pytest.mark.timeout(300)]
+
+ENDLESS = ("train.n_steps=1000000", "log.eval_interval=1000000", "log.interval=10")
+TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
+WRAPPER = ["--no-python", "bash", "-c", '"$@"; exit', "wrapper", sys.executable]  # It stays between the two.
+LAUNCHERS = {
+    "launch": [sys.executable, str(ROOT / "scripts/launch.py"), "--nproc_per_node=2"],
+    "torchrun with a wrapper": [*TORCHRUN, "--nproc_per_node=2", *WRAPPER],
+}
+
+
+def find_processes(directory):
+    """Return the ids of the processes that work in this directory."""
+    pids = []
+    for link in Path("/proc").glob("[0-9]*/cwd"):
+        with suppress(OSError):
+            if link.readlink() == directory:
+                pids.append(int(link.parent.name))
+    return pids
+
+
+@contextmanager
+def start_endless_run(launcher, directory, command):
+    """Yield the command's process, and kill whatever is left of the run afterward."""
+    arguments = launcher.arguments(None, (*ENDLESS, f"log_dir={directory}", "log.run_name=run"))
+    process = subprocess.Popen([*command, *arguments], cwd=directory, env=launcher.environment(directory, None))
+    try:
+        yield process
+    finally:
+        for pid in find_processes(directory):
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
+        process.wait()
+
+
+def read_log(directory):
+    path = directory / "run/train.log"
+    return path.read_text() if path.exists() else ""
+
+
+@pytest.mark.parametrize("name", LAUNCHERS)
+def test_workers_of_a_killed_launcher_say_so_and_leave_a_checkpoint(launcher, tmp_path, name):
+    with start_endless_run(launcher, tmp_path, LAUNCHERS[name]) as process:
+        wait_until(lambda: "Trained to step" in read_log(tmp_path), 120)
+        process.kill()
+        wait_until(lambda: not find_processes(tmp_path))
+
+    assert "launcher" in next(line for line in read_log(tmp_path).splitlines() if "has died" in line)
+    step = steps_saved(tmp_path)[-1]
+    resumed = run_in(tmp_path, launcher, f"train.n_steps={step + 2}", n=2, code=0)
+    assert f"step-{step:09d}" in resumed.stderr[0]
+
+
+def test_worker_whose_launcher_dies_before_it_has_imported_torch_stops_too(launcher, tmp_path):
+    kill_launcher = 'kill -KILL $PPID; sleep 1; echo $(ps -o ppid= $$) >parent; "$@"; exit'
+    command = [*TORCHRUN, "--no-python", "bash", "-c", kill_launcher, "wrapper", sys.executable]
+    parent = tmp_path / "parent"
+
+    with start_endless_run(launcher, tmp_path, command):
+        wait_until(lambda: parent.exists() and parent.read_text())
+        if parent.read_text() != "1\n":
+            pytest.skip("another process than init adopts orphans here")
+        wait_until(lambda: not find_processes(tmp_path), 120)
+    assert "has died" in read_log(tmp_path)
+
+
+def test_plain_python_trains_on_after_its_shell_has_exited(launcher, tmp_path):
+    shell = ["bash", "-c", '"$@" & wait', "shell", sys.executable]
+    with start_endless_run(launcher, tmp_path, shell) as process:
+        wait_until(lambda: "Trained to step" in read_log(tmp_path), 120)
+        process.kill()
+
+        n_lines = read_log(tmp_path).count("Trained to step")
+        wait_until(lambda: read_log(tmp_path).count("Trained to step") > n_lines + 50)
+    assert "Stopping" not in read_log(tmp_path)
