@@ -55,8 +55,9 @@ def with_counted_nodes(world: World, require_fit: Callable[[World], object]) -> 
 
     if are_dealt_in_turn(places):
         return world, (
-            "The ranks are dealt to the hosts in turn, so the topology does not see the real nodes, and may send "
-            "several times as much between them: give each host consecutive ranks, as with mpiexec's -ppn 4"
+            "The ranks are dealt to the hosts in turn (round-robin), so the topology does not see the real nodes, and "
+            "may send several times as much between them: give each host consecutive ranks, as with MPICH's -ppn 4 or "
+            "Open MPI's --map-by ppr:4:node"
         )
 
     has_node_sizes = any(size > 1 for _, _, size in per_rank)

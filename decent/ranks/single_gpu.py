@@ -16,7 +16,7 @@ from decent.ranks.world import World
 
 
 def take_single_gpu(world: World) -> World:
-    """Return the World in which this worker uses the only GPU that it sees, unless no wrapper can have chosen that."""
+    """Return the World in which this worker uses the only GPU that it sees, if a wrapper may have selected it."""
     wants_gpu = world.device_choice in ("auto", "cuda") and world.n_gpus > 0
     if not wants_gpu or world.world_size == 1 or torch.cuda.device_count() != 1:
         return world

@@ -8,6 +8,7 @@ import math
 from collections import Counter
 from dataclasses import replace
 
+from decent.ranks.launch import machine_name
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.hardware import memory
@@ -39,7 +40,7 @@ def _count_gpus(world: World) -> World:
     node = nodes[world.rank]
 
     if world.device.type == "cuda":
-        device = world.gpu_id or f"GPU {world.device.index} of node {node}"
+        device = world.gpu_id or f"GPU {world.device.index} of node {node} on {machine_name()}"
     else:
         device = f"CPU of rank {world.rank}"
     devices = world.all_gather(device)
