@@ -20,10 +20,11 @@ ONE_NODE = CLUSTER.replace("4 nodes", "1 node")
 def make_run(tmp_path):
     (tmp_path / "log").mkdir()
 
-    def make(name, *overrides, loss, n_steps=1000, step_s=2.0, log=CLUSTER, **metrics):
+    def make(name, *overrides, loss, n_steps=1000, step_s=2.0, log=CLUSTER, earlier_loss=9.0, **metrics):
         directory = write_run(tmp_path / "log" / name, f"train.n_steps={n_steps}", *overrides, losses=())
         last = {"step": n_steps, "val_loss": loss, "total_train_time_s": n_steps * step_s, "val_sequences": 8}
-        (directory / "metrics.jsonl").write_text(json.dumps(last | metrics) + "\n")
+        first = last | {"step": 1, "val_loss": earlier_loss}
+        (directory / "metrics.jsonl").write_text(f"{json.dumps(first)}\n{json.dumps(last | metrics)}\n")
         if log:
             (directory / "train.log").write_text(log)
         return read_run(directory)
@@ -66,7 +67,7 @@ def test_ratio_is_interpolated_between_ddps_runs_and_bounded_outside(make_run, l
 def test_steps_are_compared_if_times_cannot_be(make_run, log, ddp_log, reason):
     runs = [make_run("islands", loss=3.05, step_s=1, log=log), *make_ddp_runs(make_run, log=ddp_log)]
     [sentence] = describe_speedups(runs)
-    assert "1.20 times later than DDP, in steps" in sentence  # 1,000 / 836.7
+    assert "1.20 times later than DDP, in steps and not in time. " in sentence  # 1,000 / 836.7
     assert reason in sentence
 
 
@@ -109,6 +110,35 @@ def test_ddp_counts_with_its_best_settings_and_the_mean_of_their_seeds(make_run)
 def test_slower_variant_of_ddp_does_not_raise_the_speedup(make_run):
     slower = make_run("slower", DDP, "train.amp=false", loss=2.9999, step_s=4)
     [sentence] = describe_speedups([make_run("islands", loss=3.05, step_s=1), slower, *make_ddp_runs(make_run)])
+    assert "1.67 times sooner" in sentence
+
+
+@pytest.mark.parametrize("slow_name", ["ddp", "ddp-70", "seed"])
+def test_job_of_ddp_on_slow_nodes_does_not_raise_the_speedup(make_run, slow_name):
+    jobs = {"ddp": (3.0, 1000), "seed": (3.0, 1000), "ddp-70": (3.1, 700)}
+    runs = [make_run("islands", loss=3.05, step_s=1)]
+    for seed, (name, (loss, n_steps)) in enumerate(jobs.items()):
+        step_s = 3 if name == slow_name else 2
+        runs.append(make_run(name, DDP, f"train.seed={seed}", loss=loss, n_steps=n_steps, step_s=step_s))
+
+    [sentence] = describe_speedups(runs)
+    assert "1.67 times sooner" in sentence
+
+
+@pytest.mark.parametrize("name", ["islands", "ddp", "ddp-70"])
+def test_diverged_run_is_named_in_place_of_a_ratio(make_run, name):
+    def make(job, *overrides, loss, **options):
+        return make_run(job, *overrides, loss=7.5 if job == name else loss, earlier_loss=3.6, **options)
+
+    runs = [make("islands", loss=3.05), make("ddp", DDP, loss=3.0), make("ddp-70", DDP, loss=3.1, n_steps=700)]
+    [sentence] = describe_speedups(runs)
+    assert f"log/{name} has risen" in sentence
+    assert "times" not in sentence
+
+
+def test_diverged_run_of_ddp_is_left_out_if_the_others_suffice(make_run):
+    diverged = make_run("ddp-85", DDP, loss=7.5, earlier_loss=3.6, n_steps=850)
+    [sentence] = describe_speedups([make_run("islands", loss=3.05, step_s=1), diverged, *make_ddp_runs(make_run)])
     assert "1.67 times sooner" in sentence
 
 
