@@ -6,23 +6,26 @@ ranks compare their hosts and their GPUs' UUIDs when they connect.
 """
 
 import os
+from collections.abc import Sequence
 from dataclasses import replace
+from typing import TypeVar
 
 import torch
 
 from decent.ranks.cuda_driver import VISIBILITY_VARIABLES
-from decent.ranks.launch import machine_name
-from decent.ranks.world import World
+from decent.ranks.launch import Launch, explain_too_few_gpus, machine_name
+
+AnyLaunch = TypeVar("AnyLaunch", bound=Launch)
 
 
-def take_single_gpu(world: World) -> World:
-    """Return the World in which this worker uses the only GPU that it sees, if a wrapper may have selected it."""
+def take_single_gpu(world: AnyLaunch, *, may_share: bool) -> AnyLaunch:
+    """Return a copy in which this worker uses the only GPU that it sees, if a wrapper may have selected it."""
     wants_gpu = world.device_choice in ("auto", "cuda") and world.n_gpus > 0
     if not wants_gpu or world.world_size == 1 or torch.cuda.device_count() != 1:
         return world
 
-    is_selected = any(os.environ.get(name) for name in VISIBILITY_VARIABLES)
-    if world.local_world_size > 1 and not is_selected:  # The node has one GPU for several workers.
+    selection = "".join(os.environ.get(name, "") for name in VISIBILITY_VARIABLES)
+    if world.local_world_size > 1 and not selection:  # The node has one GPU for several workers.
         return world
 
     gpu = torch.device("cuda", 0)
@@ -31,24 +34,21 @@ def take_single_gpu(world: World) -> World:
         return world
 
     host = os.environ.get("NCCL_HOSTID") or machine_name()  # NCCL tells hosts apart in the same way.
-    return replace(world, gpu_id=f"{host}/{torch.cuda.get_device_properties(gpu).uuid}")
+    try:
+        name = torch.cuda.get_device_properties(gpu).uuid
+    except (RuntimeError, AssertionError):  # The GPU does not start. Its first use will report that.
+        name = selection
+
+    # With the host transport, the first workers of several launches on one machine need no NCCL between them.
+    may_be_separate_node = world.transport == "host" and world.local_rank == 0
+    return replace(world, gpu_id=f"{host}/{name}", needs_own_gpu=not may_share and not may_be_separate_node)
 
 
-def count_single_gpus(world: World, *, may_share: bool) -> World:
-    """Return the World in which a node counts the GPUs that its workers have taken. A collective.
+def explain_shared_gpu(gpu_id: str, all_gpu_ids: Sequence[str]) -> str:
+    """Return one line of advice if several workers have taken this GPU, and "" otherwise."""
+    if all_gpu_ids.count(gpu_id) == 1:
+        return ""
 
-    Raises a ValueError if several have taken the same one, and may not share it.
-    """
-    per_rank = world.all_gather((world.gpu_id, world.local_rank))
-    if not world.gpu_id:
-        return world
-
-    host = world.gpu_id.rpartition("/")[0]
-    on_host = [(gpu_id, local_rank) for gpu_id, local_rank in per_rank if gpu_id.rpartition("/")[0] == host]
-    n_gpus = len({gpu_id for gpu_id, _ in on_host})
-
-    # Workers that were started as separate nodes need no NCCL between them with the host transport.
-    are_separate_nodes = world.transport == "host" and not any(local_rank for _, local_rank in on_host)
-    if not may_share and not are_separate_nodes:
-        replace(world, n_gpus=n_gpus, local_world_size=len(on_host)).require_gpus()
-    return replace(world, n_gpus=world.local_world_size)
+    host, _, _ = gpu_id.rpartition("/")
+    on_host = [other for other in all_gpu_ids if other.startswith(f"{host}/")]
+    return f"{host} starts {explain_too_few_gpus(n_workers=len(on_host), n_gpus=len(set(on_host)))}"
