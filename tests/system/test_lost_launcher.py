@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from scripts.lab.network import build_lab
 from tests.support.checkpoints import run_in, steps_saved
 from tests.support.launcher import ROOT, wait_until
 
@@ -65,17 +66,16 @@ def test_workers_of_a_killed_launcher_say_so_and_leave_a_checkpoint(launcher, tm
     assert f"step-{step:09d}" in resumed.stderr[0]
 
 
+@pytest.mark.lab
 def test_worker_whose_launcher_dies_before_it_has_imported_torch_stops_too(launcher, tmp_path):
-    kill_launcher = 'kill -KILL $PPID; sleep 1; echo $(ps -o ppid= $$) >parent; "$@"; exit'
-    command = [*TORCHRUN, "--no-python", "bash", "-c", kill_launcher, "wrapper", sys.executable]
-    parent = tmp_path / "parent"
+    kill_launcher = ["bash", "-c", 'kill -KILL $PPID; "$@"; exit', "wrapper", sys.executable]
 
-    with start_endless_run(launcher, tmp_path, command):
-        wait_until(lambda: parent.exists() and parent.read_text())
-        if parent.read_text() != "1\n":
-            pytest.skip("another process than init adopts orphans here")
-        wait_until(lambda: not find_processes(tmp_path), 120)
-    assert "has died" in read_log(tmp_path)
+    with build_lab(["unlimited"]) as lab:  # It has an init process, whatever adopts orphans on this machine.
+        command = lab.command(*TORCHRUN, "--no-python", *kill_launcher, node="node0", cwd=tmp_path)
+        with start_endless_run(launcher, tmp_path, command):
+            wait_until(lambda: "has died" in read_log(tmp_path), 120)
+            wait_until(lambda: not find_processes(tmp_path))
+    assert steps_saved(tmp_path)
 
 
 def test_plain_python_trains_on_after_its_shell_has_exited(launcher, tmp_path):
