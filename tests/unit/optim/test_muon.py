@@ -10,7 +10,7 @@ from torch._subclasses import FakeTensorMode
 
 from config import ModelConfig, OptimConfig
 from model import GPT
-from optim import Muon, build_optimizer
+from optim import Muon, build_optimizer, muon
 from optim.muon import orthogonalize
 from tests.support.launcher import ROOT
 
@@ -69,6 +69,50 @@ def test_only_gpus_with_native_bfloat16_multiply_in_it(monkeypatch, device, bflo
         p.grad = torch.ones_like(p)
         Muon([{"params": [p], "hidden": True}]).step()
     assert dtypes == {expected}
+
+
+def step_one_matrix_(weight, grad, momentum, *, dtype, keep, lr=0.02, beta=0.95, weight_decay=0.1):
+    momentum.lerp_(grad, (1 - beta) * keep)
+    direction = orthogonalize(grad.lerp(momentum, beta * keep).to(dtype)[None])[0]
+    weight.mul_(1 - lr * weight_decay * keep)
+    weight.sub_(direction, alpha=lr * (0.2 * max(weight.shape) ** 0.5))
+
+
+@pytest.mark.parametrize("scales_loss", [False, True])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["cpu", "gpu"])
+def test_batched_step_is_bitwise_that_of_each_matrix_and_leaves_the_gradients(monkeypatch, dtype, scales_loss):
+    monkeypatch.setattr(muon, "_has_fast_bfloat16", lambda _: dtype == torch.bfloat16)
+    torch.manual_seed(0)
+    params = [torch.randn(shape) for shape in [(16, 16), (32, 16), (16, 16), (16, 32), (32, 16)]]
+    weights = [p.clone() for p in params]
+    momenta = [torch.zeros_like(p) for p in params]
+    optimizer = Muon([{"params": params, "hidden": True}], lr=0.02)
+
+    for step in range(4):
+        keep = 1.0
+        if scales_loss:
+            optimizer.found_inf = torch.tensor(float(step == 2))
+            keep = 1 - optimizer.found_inf
+        grads = [torch.randn_like(p) * keep for p in params]
+        for p, grad in zip(params, grads, strict=True):
+            p.grad = grad.clone()
+
+        optimizer.step()
+        for tensors in zip(weights, grads, momenta, strict=True):
+            step_one_matrix_(*tensors, dtype=dtype, keep=keep)
+
+        assert all(map(torch.equal, params, weights))
+        assert all(map(torch.equal, optimizer.first_moments(), momenta))
+        assert all(map(torch.equal, (p.grad for p in params), grads))
+
+
+def test_limit_clamps_adamws_momentum_on_both_sides_and_only_where_it_has_changed():
+    p = torch.zeros(4)
+    optimizer = Muon([{"params": [p]}, {"params": []}], betas=(0.0, 0.75))  # Local gradients reach |m| = 2 sqrt(v).
+    optimizer.state[p] = {"exp_avg": torch.tensor([100.0, -100, 3, 100]), "exp_avg_sq": torch.ones(4), "step": 1}
+
+    optimizer.limit_moments_(lambda tensor: tensor[:3])
+    assert optimizer.state[p]["exp_avg"].tolist() == [2 * muon.LONGEST, -2 * muon.LONGEST, 3, 100]
 
 
 def test_query_key_and_value_are_orthogonalized_separately():

@@ -41,6 +41,23 @@ def test_no_element_wraps_whatever_the_updates(world, gossip_every, steps, seed)
     torch.testing.assert_close(x.double().mean(0), mean, atol=3e-5, rtol=0)  # roundings of float32, of values up to 40
 
 
+class AsIfOnGPU(torch.Tensor):
+    is_cuda = True
+
+
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16])
+def test_bounds_on_a_gpu_are_those_on_a_cpu(dtype):
+    torch.manual_seed(0)
+    x, last = torch.randn(2, 6, BLOCK, dtype=dtype)
+    x[0] = last[0] = 0
+    x[1:4, 5] = torch.tensor([-100, -torch.inf, torch.nan], dtype=dtype)
+    grid = plan_modulo(build_topology("exp", 4, 4))
+
+    on_cpu = grid.bound(x.view(-1), last.view(-1), torch.zeros(6))
+    on_gpu = grid.bound(x.view(-1).as_subclass(AsIfOnGPU), last.view(-1), torch.zeros(6))
+    torch.testing.assert_close(on_gpu.as_subclass(torch.Tensor), on_cpu, rtol=0, atol=0, equal_nan=True)
+
+
 @pytest.mark.parametrize("comm_dtype", [torch.bfloat16, torch.int8])
 @pytest.mark.parametrize("world", [("exp", 3, 3), ("ring", 3, 3), ("alternating-exp-ring", 4, 2)])
 def test_rounded_averages_keep_mean_and_reach_consensus(world, comm_dtype):
