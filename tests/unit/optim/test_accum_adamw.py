@@ -132,6 +132,28 @@ def test_a_window_of_one_step_is_adamw(compile):
         torch.testing.assert_close(a, b, rtol=1e-12, atol=1e-12)  # the same formula in another order
 
 
+@pytest.mark.parametrize("dtype", [torch.float32, torch.float64])
+@pytest.mark.parametrize(
+    "container", [list, functools.partial(torch.tensor, dtype=torch.float64)], ids=["list", "tensor"]
+)
+def test_step_is_bitwise_that_of_ten_float64_scalars(dtype, container):
+    """Loss scaling makes the optimizer pass its scalars as a tensor, as the compiler does."""
+    torch.manual_seed(0)
+    p = torch.randn(64, dtype=dtype)
+    optimizer = AccumAdamW([p], lr=0.0123, accum_steps=2, mean_of=4, nesterov=True, compile=False)
+    optimizer.found_inf = torch.zeros(())
+    row = [p.clone(), *torch.zeros(3, 64, dtype=dtype)]
+
+    for step in range(1, 6):
+        p.grad = torch.randn_like(p)
+        optimizer.step()
+        scalars = container(accum_adamw._scalars(optimizer.param_groups[0], step)[:10])
+        accum_adamw.accum_adamw_([*row, p.grad], scalars, ends_window=step % 2 == 0, is_mean=True)
+
+        moments = [optimizer.state[p][name] for name in accum_adamw.MOMENTS]
+        assert all(map(torch.equal, [p, *moments], row))
+
+
 def test_a_checkpoint_has_this_format(compile):
     # The third step by hand, with g = 3 in the second window of two steps:
     # M = 1.5/2 + 3/2 = 9/4, V = 4.5/2 + 9/2 = 27/4, over 1 - 1/4: 9, so p -= 4/3 * 9/4 / 3
