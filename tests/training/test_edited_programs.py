@@ -241,3 +241,67 @@ def test_edited_program_resumes_to_the_end_of_its_undisturbed_run(launcher, rele
         undisturbed = launcher.run(*keys, n=n, code=0, **release.edit(tmp_path / "whole", *edits, program.exception))
     assert_equal(final_weights(resumed), final_weights(undisturbed))
     assert resumed.losses[-1] == undisturbed.losses[-1]
+
+
+FLOOR = 'for group in optimizer.param_groups: group.setdefault("min_lr", 1e-4)'
+TENTH_OF_RATE = "train.lr_schedule.lr=1e-3"
+
+
+def resume(launcher, tmp_path, edits, *, keys="", later_keys="", later_edits=None, n=2):
+    """Stop an edited program of two workers, and return the run that resumes it with n."""
+    today = Release(ROOT, launcher)
+    keys = (*SAVING, *keys.split())
+    first = launcher.run(*keys, n=2, code=0, **today.edit(tmp_path / "first", *edits))
+
+    place = rewind(first, tmp_path / "log", to_step=STOP_STEP)
+    options = today.edit(tmp_path / "second", *(later_edits or edits))
+    return run_in(place, launcher, *keys, *later_keys.split(), n=n, code=0, **options)
+
+
+def lines_on_groups(run):
+    """Return what train.log says about the optimizer's groups. Only rank 0 may print the same."""
+    lines = [line for line in run.log if '"optimizer"' in line]
+    assert [stderr.count('"optimizer"') for stderr in run.stderr] == [len(lines)] + [0] * (len(run.stderr) - 1)
+    return lines
+
+
+def final_groups(run):
+    return saved_states(run, 12)[0]["parts"]["optimizer"]["param_groups"]
+
+
+def test_log_names_a_constant_that_has_followed_the_rate(launcher, tmp_path):
+    run = resume(launcher, tmp_path, [before_step(FLOOR)], later_keys=TENTH_OF_RATE)
+    [line] = lines_on_groups(run)
+    assert line.endswith("min_lr = 1e-05 (adapted from 0.0001)")
+    assert final_groups(run)[0]["min_lr"] == pytest.approx(1e-5)
+
+
+@pytest.mark.parametrize("first_place", [before_loading, before_step], ids=["from the start", "moved at the resume"])
+def test_constant_that_is_set_before_start_loop_does_not_follow_the_rate(launcher, tmp_path, first_place):
+    later_edits = [before_loading(FLOOR)]
+    run = resume(launcher, tmp_path, [first_place(FLOOR)], later_keys=TENTH_OF_RATE, later_edits=later_edits)
+    assert lines_on_groups(run) == []
+    assert {group["min_lr"] for group in final_groups(run)} == {1e-4}
+
+
+def test_log_names_a_continued_scheduler_that_the_program_advances_again(launcher, tmp_path):
+    edits = [
+        NO_SCHEDULE,
+        before_loading('stateful["decay"] = scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.5)'),
+        after_loading('for group in optimizer.param_groups: group["lr"] *= 0.5**loop.step'),
+        STEP_SCHEDULER,
+    ]
+    [line] = lines_on_groups(resume(launcher, tmp_path, edits, keys="train.optim.embedding_lr_factor=2"))
+    assert 'the scheduler "decay" continues' in line
+    assert line.endswith("lr = 0.000625 / 0.0003125")  # 0.02 and 0.01, each halved five times
+
+
+@pytest.mark.parametrize(("optimizer", "n"), [("adamw", 2), ("adamw", 1), ("accumadamw", 1), ("muon", 2), ("muon", 1)])
+def test_unedited_program_logs_nothing_about_its_groups_whatever_changes(launcher, tmp_path, optimizer, n):
+    changes = (
+        f"{TENTH_OF_RATE} train.n_steps=14 train.optim.weight_decay=0.05 train.optim.betas=[0.8,0.9] "
+        "train.optim.eps=1e-7 train.optim.embedding_lr_factor=3 train.step_scale=2"
+    )
+    run = resume(launcher, tmp_path, [], keys=f"train.optim.name={optimizer}", later_keys=changes, n=n)
+    assert f"step-{STOP_STEP:09d}: step {STOP_STEP}" in run.stderr[0]
+    assert lines_on_groups(run) == []

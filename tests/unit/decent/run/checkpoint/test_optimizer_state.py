@@ -381,3 +381,23 @@ def test_wrapper_that_has_only_the_groups_passes_the_state_on():
     module, inner, _ = build(["a"])
     OptimizerState(Wrapper(inner), {"": module}, settings=()).load_(saved)
     assert_equal(inner.state[module["a"]], by_name["a"])
+
+
+def test_only_entries_that_loading_has_changed_are_listed_with_their_values():
+    def build_with_entries(*, lr, edited):
+        return build_with(lr=lr, edited=edited, constant=7, count=0, buffer=torch.zeros(3))
+
+    optimizer, saved = build_with_entries(lr=0.1, edited=1)
+    for number, group in enumerate(optimizer.param_groups):
+        group.update(count=1234567, floor_lr=0.01 * (number + 1), lr=0.05)
+        group["buffer"].add_(1)
+        group["total"].add_(0.25)
+
+    _, state = build_with_entries(lr=0.2, edited=2)
+    state.load_(stored(saved))
+    assert state.changed_entries == [
+        "buffer",
+        "count = 1234567",
+        "floor_lr = 0.02 / 0.04 (adapted from 0.01 / 0.02)",
+        "total = 0.25",
+    ]
