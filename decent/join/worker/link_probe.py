@@ -10,6 +10,7 @@ A small model gets short messages. If they end before TCP has filled a long link
 """
 
 import os
+import statistics
 import time
 from collections.abc import Collection, Sequence
 from functools import partial
@@ -35,6 +36,8 @@ _MIN_SECOND_HALF = 1 / 8
 
 # While TCP doubles its speed in every round trip, the second half takes fewer round trips than this, on any link.
 _MIN_ROUND_TRIPS = 2.5
+
+MeasuredPair = tuple[str, str, Connection]  # the ids of two machines, and the connection between them
 
 
 def measure_connections(
@@ -71,6 +74,15 @@ def worst_of(connections: Sequence[Connection]) -> Connection:
     """Return the lowest bandwidth together with the longest round trip."""
     thinnest = min(connections, key=lambda connection: connection.bytes_per_s)
     return thinnest._replace(round_trip_s=max(connection.round_trip_s for connection in connections))
+
+
+def link_of(id_: str, measured: Sequence[MeasuredPair]) -> Connection | None:
+    """Return a machine's median round trip, and its bandwidth to its fastest peer, which limits it the least."""
+    connections = [connection for a, b, connection in measured if id_ in (a, b)]
+    if not connections:
+        return None
+    fastest = max(connections, key=lambda connection: connection.bytes_per_s)
+    return fastest._replace(round_trip_s=statistics.median(connection.round_trip_s for connection in connections))
 
 
 def _list_peers(rank: int, ranks: Sequence[int]) -> list[int]:
