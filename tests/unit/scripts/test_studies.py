@@ -288,17 +288,14 @@ def test_plot_of_the_gap_has_the_tables_differences_on_a_log_scale(tmp_path, mon
     assert [f"{gap:+.3f}" for gap in gap_ax.lines[0].get_ydata()] == differences
 
 
-def test_plot_of_the_race_ends_at_the_readmes_losses_also_for_the_rivals(tmp_path, monkeypatch):
+def test_plot_of_the_race_ends_at_the_tables_losses_also_for_the_rivals(tmp_path, monkeypatch):
     ax, close_up = report_and_draw(tmp_path, monkeypatch, plan="race", study="race").axes
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
-    names, _, losses = readme[readme.index("| DDP, unlimited link") :].splitlines()[:3]
-    table = dict(zip(names.strip("| ").split(" | "), re.findall(r"[\d.]+", losses), strict=True))
-    del table["DDP with PowerSGD"]
+    page = (ROOT / "docs/results/slow-links.md").read_text(encoding="utf-8")
+    losses = dict(re.findall(r"^\| (\w[^|]*?) +\| (\d\.\d{3}) \(", page, re.MULTILINE))
 
-    assert sorted(f"{line.get_ydata()[-1]:.2f}" for line in ax.lines) == sorted(table.values())
-
-    del table["One machine alone"], table["DDP, slow link"]
-    assert sorted(f"{line.get_ydata()[-1]:.2f}" for line in close_up.lines) == sorted(table.values())
+    leaders = ["DDP, unlimited link", "Gossip", "Streaming DiLoCo", "hivemind", "torchft"]
+    for axes, names in ((ax, [*leaders, "One node alone", "DDP"]), (close_up, leaders)):
+        assert sorted(f"{line.get_ydata()[-1]:.3f}" for line in axes.lines) == sorted(losses[name] for name in names)
 
 
 def test_largest_rise_is_measured_from_the_lowest_earlier_loss():
