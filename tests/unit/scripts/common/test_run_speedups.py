@@ -88,7 +88,6 @@ def test_longer_run_of_ddp_that_ends_higher_gives_no_ratio(make_run, loss):
         (["train.context_length=64"], {}),
         ([], {"val_sequences": 9}),
         ([], {"step": 500}),
-        ([], {"val_loss": nan}),
     ],
 )
 def test_run_that_is_unfinished_or_not_comparable_is_left_out(make_run, overrides, metrics):
@@ -136,8 +135,25 @@ def test_diverged_run_is_named_in_place_of_a_ratio(make_run, name):
     assert "times" not in sentence
 
 
-def test_diverged_run_of_ddp_is_left_out_if_the_others_suffice(make_run):
-    diverged = make_run("ddp-85", DDP, loss=7.5, earlier_loss=3.6, n_steps=850)
+@pytest.mark.parametrize("name", ["islands", "ddp", "ddp-70"])
+@pytest.mark.parametrize(
+    "ending",
+    [{"val_loss": None}, {"val_loss": nan}, {"val_loss": None, "earlier_loss": None}, {"val_loss": None, "step": 500}],
+    ids=["null", "NaN", "never finite", "failed halfway"],
+)
+def test_run_whose_last_loss_is_not_finite_is_named_in_place_of_a_ratio(make_run, name, ending):
+    def make(job, *overrides, **options):
+        return make_run(job, *overrides, **options, **(ending if job == name else {}))
+
+    runs = [make("islands", loss=3.05), make("ddp", DDP, loss=3.0), make("ddp-70", DDP, loss=3.1, n_steps=700)]
+    [sentence] = describe_speedups(runs)
+    assert f"the loss of log/{name} is not finite" in sentence
+    assert "times" not in sentence
+
+
+@pytest.mark.parametrize("loss", [7.5, None])
+def test_diverged_run_of_ddp_is_left_out_if_the_others_suffice(make_run, loss):
+    diverged = make_run("ddp-85", DDP, loss=loss, earlier_loss=3.6, n_steps=850)
     [sentence] = describe_speedups([make_run("islands", loss=3.05, step_s=1), diverged, *make_ddp_runs(make_run)])
     assert "1.67 times sooner" in sentence
 
