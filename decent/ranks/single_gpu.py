@@ -33,15 +33,20 @@ def take_single_gpu(world: AnyLaunch, *, may_share: bool) -> AnyLaunch:
     if os.environ.get("LOCAL_WORLD_SIZE") == "1":  # The launcher makes this worker a node of its own.
         return world
 
+    # With the host transport, the first workers of several launches on one machine need no NCCL between them.
+    may_be_separate_node = world.transport == "host" and world.local_rank == 0
+    needs_own_gpu = not may_share and not may_be_separate_node
+    return replace(world, gpu_id=_identify_gpu(gpu, selection), needs_own_gpu=needs_own_gpu)
+
+
+def _identify_gpu(gpu: torch.device, selection: str) -> str:
+    """Return "host/UUID". If the UUID is unknown, the variables that select the GPU stand in for it."""
     host = os.environ.get("NCCL_HOSTID") or machine_name()  # NCCL tells hosts apart in the same way.
     try:
         name = torch.cuda.get_device_properties(gpu).uuid
     except (RuntimeError, AssertionError):  # The GPU does not start. Its first use will report that.
         name = selection
-
-    # With the host transport, the first workers of several launches on one machine need no NCCL between them.
-    may_be_separate_node = world.transport == "host" and world.local_rank == 0
-    return replace(world, gpu_id=f"{host}/{name}", needs_own_gpu=not may_share and not may_be_separate_node)
+    return f"{host}/{name}"
 
 
 def explain_shared_gpu(gpu_id: str, all_gpu_ids: Sequence[str]) -> str:
