@@ -48,6 +48,9 @@ def with_counted_nodes(world: World, require_fit: Callable[[World], object]) -> 
     Args:
         require_fit: raises a ValueError, on all ranks alike, if the configuration cannot run on a world's nodes.
     """
+    if world.world_size == 1:
+        return world, None
+
     is_own_node = os.environ.get("LOCAL_WORLD_SIZE") == "1"  # A size that is set has precedence.
     local_rank = 0 if is_own_node else world.local_rank
     per_rank = world.all_gather((machine_name(), local_rank, world.local_world_size))

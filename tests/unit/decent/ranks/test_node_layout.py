@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.ranks.node_layout import Place, are_dealt_in_turn, count_node_sizes
+from decent.ranks.node_layout import Place, are_dealt_in_turn, count_node_sizes, with_counted_nodes
+from decent.ranks.world import World
 
 
 @given(st.lists(st.integers(1, 8), min_size=1, max_size=6), st.booleans())
@@ -27,3 +28,9 @@ def test_ranks_that_are_dealt_in_turn_are_recognized(n_hosts, size):
 
 def test_workers_with_a_host_name_each_are_not_dealt_in_turn():
     assert not are_dealt_in_turn([Place(f"container{rank}", rank % 2) for rank in range(4)])
+
+
+def test_single_process_gets_no_warning_whatever_its_local_rank(monkeypatch):
+    monkeypatch.setenv("LOCAL_RANK", "1")
+    world = World.from_env()
+    assert with_counted_nodes(world, require_fit=lambda _: None) == (world, None)
