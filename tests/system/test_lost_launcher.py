@@ -78,6 +78,13 @@ def test_worker_whose_launcher_dies_before_it_has_imported_torch_stops_too(launc
     assert steps_saved(tmp_path)
 
 
+@pytest.mark.lab
+def test_run_goes_on_if_proc_shows_another_pid_namespace(launcher, tmp_path):
+    with start_endless_run(launcher, tmp_path, ["unshare", "--pid", "--fork", "--kill-child", *TORCHRUN]):
+        wait_until(lambda: read_log(tmp_path).count("Trained to step") > 50 or "has died" in read_log(tmp_path), 120)
+    assert "has died" not in read_log(tmp_path)
+
+
 def test_plain_python_trains_on_after_its_shell_has_exited(launcher, tmp_path):
     shell = ["bash", "-c", '"$@" & wait', "shell", sys.executable]
     with start_endless_run(launcher, tmp_path, shell) as process:
