@@ -5,6 +5,7 @@ import os
 from pathlib import Path
 
 import torch
+from loguru import logger
 
 from decent.ranks.waiting import start_daemon
 
@@ -17,9 +18,13 @@ def dump_on_request(rank: int) -> None:
         return
 
     path = Path(f"{prefix}{rank}.pipe")
-    path.unlink(missing_ok=True)
-    os.mkfifo(path)
-    pipe = os.open(path, os.O_RDWR)  # With a writer of its own, the pipe stays open between requests.
+    try:
+        path.unlink(missing_ok=True)
+        os.mkfifo(path)
+        pipe = os.open(path, os.O_RDWR)  # With a writer of its own, the pipe stays open between requests.
+    except OSError as error:
+        logger.warning(f"Cannot create {path} for TORCH_NCCL_DEBUG_INFO_PIPE_FILE ({error.strerror}): going on without")
+        return
 
     def serve() -> None:
         while os.read(pipe, 1024):
