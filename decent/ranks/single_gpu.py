@@ -40,13 +40,18 @@ def take_single_gpu(world: AnyLaunch, *, may_share: bool) -> AnyLaunch:
 
 
 def _identify_gpu(gpu: torch.device, selection: str) -> str:
-    """Return "host/UUID". If the UUID is unknown, the variables that select the GPU stand in for it."""
+    """Return "host/name", given the values of the variables that select the GPU."""
     host = os.environ.get("NCCL_HOSTID") or machine_name()  # NCCL tells hosts apart in the same way.
+    if selection.startswith("MIG-"):  # Slices of one card may report the card's properties.
+        return f"{host}/{selection}"
+
     try:
-        name = torch.cuda.get_device_properties(gpu).uuid
+        card = torch.cuda.get_device_properties(gpu)
     except (RuntimeError, AssertionError):  # The GPU does not start. Its first use will report that.
-        name = selection
-    return f"{host}/{name}"
+        return f"{host}/{selection}"
+
+    # Some of AMD's cards have a placeholder for a UUID, and differ only in their PCI addresses.
+    return f"{host}/{card.uuid} {card.pci_domain_id}:{card.pci_bus_id}:{card.pci_device_id}"
 
 
 def explain_shared_gpu(gpu_id: str, all_gpu_ids: Sequence[str]) -> str:
@@ -54,6 +59,6 @@ def explain_shared_gpu(gpu_id: str, all_gpu_ids: Sequence[str]) -> str:
     if all_gpu_ids.count(gpu_id) == 1:
         return ""
 
-    host, _, _ = gpu_id.rpartition("/")
+    host, _, _ = gpu_id.partition("/")
     on_host = [other for other in all_gpu_ids if other.startswith(f"{host}/")]
     return f"{host} starts {explain_too_few_gpus(n_workers=len(on_host), n_gpus=len(set(on_host)))}"
