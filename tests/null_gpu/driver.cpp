@@ -19,6 +19,7 @@
 #include <map>
 #include <mutex>
 #include <string>
+#include <utility>
 
 namespace {
 
@@ -45,6 +46,7 @@ struct State {
     std::recursive_mutex mutex;
     std::map<const void*, const char*> kernel_names;
     std::map<std::string, size_t> counts;  // see take_counts() in driver.py
+    size_t n_launches = 0;                 // see take_launches() in driver.py
     Blocks device_blocks;
     Blocks pinned_blocks;
     size_t used_bytes = CONTEXT_BYTES;
@@ -130,6 +132,13 @@ Success count(const std::string& what, size_t n = 1) {
     return {};
 }
 
+// Notes one piece of work that the host has put into a stream.
+Success enqueue() {
+    std::lock_guard lock(state().mutex);
+    state().n_launches++;
+    return {};
+}
+
 Success wait() {
     if (state().on_wait) state().on_wait();
     return {};
@@ -143,6 +152,7 @@ void name_kernel(const void* kernel, const char* name) {
 Success launch(const void* kernel) {
     std::lock_guard lock(state().mutex);
     const char* name = state().kernel_names[kernel];
+    enqueue();
     return count(name ? name : "unnamed");
 }
 
@@ -186,6 +196,11 @@ const char* null_gpu_take_counts() {
     for (auto& [what, n] : state().counts) text += what + " " + std::to_string(n) + "\n";
     state().counts.clear();
     return text.c_str();
+}
+
+size_t null_gpu_take_launches() {
+    std::lock_guard lock(state().mutex);
+    return std::exchange(state().n_launches, 0);
 }
 
 // Registers a function that a thread calls whenever it would wait for the GPU.
@@ -269,6 +284,12 @@ int cublasLtMatmulAlgoGetHeuristic(void*, void*, void*, void*, void*, void*, voi
     return answer(n_algorithms, 1);
 }
 
+int cublasLtMatmul() { return enqueue(); }
+int cublasGemmEx() { return enqueue(); }
+int cublasGemmStridedBatchedEx() { return enqueue(); }
+int cublasSgemm_v2() { return enqueue(); }
+int cublasSgemmStridedBatched() { return enqueue(); }
+
 // NCCL connects to nobody, and sends nothing. A communicator holds only its size, by which torch divides.
 int ncclCommInitRankConfig(int** communicator, int size) {
     count("nccl_starts");
@@ -277,8 +298,17 @@ int ncclCommInitRankConfig(int** communicator, int size) {
 
 int ncclAllReduce(void*, void*, size_t n_elements, int, int, int*, int* stream_priority) {
     if (stream_priority && *stream_priority < 0) count("high_priority_all_reduces");
+    enqueue();
     return count("all_reduce_" + std::to_string(n_elements));
 }
+
+int ncclSend() { return enqueue(); }
+int ncclRecv() { return enqueue(); }
+int ncclBcast() { return enqueue(); }
+int ncclBroadcast() { return enqueue(); }
+int ncclReduce() { return enqueue(); }
+int ncclAllGather() { return enqueue(); }
+int ncclReduceScatter() { return enqueue(); }
 
 // The size of the part is unknown without the other ranks, so it gets that of the whole.
 int ncclCommSplit(int* whole, int, int, int** part) { return answer(part, new int(*whole)); }
@@ -334,8 +364,10 @@ cudaError_t cudaMemcpyAsync(void* to, const void* from, size_t n_bytes, cudaMemc
     } else if (is_download) {
         memset(to, 0, n_bytes);
     }
-    return cudaSuccess;
+    return enqueue();
 }
+
+cudaError_t cudaMemsetAsync(void*, int, size_t, cudaStream_t) { return enqueue(); }
 
 cudaError_t cudaMemcpy(void* to, const void* from, size_t n_bytes, cudaMemcpyKind kind) {
     cudaMemcpyAsync(to, from, n_bytes, kind);
