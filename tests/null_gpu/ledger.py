@@ -136,7 +136,7 @@ def _connect_to_absent_peers() -> None:
 
 
 def _build_step(cfg: Config, counter: WorkCounter) -> Step:
-    """Return the statements of train.py's loop that reach the GPU."""
+    """Return a function with the statements of train.py's loop that reach the GPU."""
     world = World.from_env()
     with torch.device("cuda"):
         gpt = train.build_model(cfg.model, cfg.train.context_length)

@@ -56,7 +56,10 @@ class WorkCounter(TorchDispatchMode):
         autograd_config.enable_autograd_cache = False
         CachingAutotuner.precompile = lambda *_, **__: None
         CachingAutotuner.run = lambda kernel, *args, **_: self._count_generated(kernel, args)
-        Tensor.backward = self.phase("backward")(Tensor.backward)
+
+        # train.py calls forward and backward in one function, so backward() itself must mark its phase.
+        in_backward_phase = self.phase("backward")
+        Tensor.backward = in_backward_phase(Tensor.backward)
 
     @contextmanager
     def phase(self, name: str) -> Generator[None]:
@@ -78,13 +81,13 @@ class WorkCounter(TorchDispatchMode):
         self, op: OpOverload, _types: object, args: Sequence[Any] = (), kwargs: dict[str, Any] | None = None
     ) -> Any:
         kwargs = kwargs or {}
-        self._count_launched("outside any operator", Work)
+        self._count_launched("outside any operator", lambda: Work())  # Only these launches' number is known.
         result = op(*args, **kwargs)
         self._count_launched(op.__name__, lambda: _work_of(op, args, kwargs, result))
         return result
 
     def _count_launched(self, name: str, find_work: Callable[[], Work]) -> None:
-        """Count an operation if it has reached the GPU, as views and allocations do not."""
+        """Count an operation if it has launched anything. Views and allocations launch nothing."""
         launches = driver.take_launches()
         if launches:
             phase = "method" if self._phase == "backward" and _is_in_ddp(name) else self._phase
