@@ -11,6 +11,7 @@ from torch._subclasses import FakeTensorMode
 from config import ModelConfig, OptimConfig
 from model import GPT
 from optim import Muon, build_optimizer, muon
+from optim.base import largest_ratio
 from optim.muon import orthogonalize
 from tests.support.launcher import ROOT
 
@@ -79,11 +80,14 @@ def step_one_matrix_(weight, grad, momentum, *, dtype, keep, lr=0.02, beta=0.95,
 
 
 @pytest.mark.parametrize("scales_loss", [False, True])
-@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16], ids=["cpu", "gpu"])
-def test_batched_step_is_bitwise_that_of_each_matrix_and_leaves_the_gradients(monkeypatch, dtype, scales_loss):
-    monkeypatch.setattr(muon, "_has_fast_bfloat16", lambda _: dtype == torch.bfloat16)
+@pytest.mark.parametrize("has_fast_bfloat16", [False, True])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_batched_step_is_bitwise_that_of_each_matrix_and_leaves_the_gradients(
+    monkeypatch, dtype, has_fast_bfloat16, scales_loss
+):
+    monkeypatch.setattr(muon, "_has_fast_bfloat16", lambda _: has_fast_bfloat16)
     torch.manual_seed(0)
-    params = [torch.randn(shape) for shape in [(16, 16), (32, 16), (16, 16), (16, 32), (32, 16)]]
+    params = [torch.randn(shape, dtype=dtype) for shape in [(16, 16), (32, 16), (16, 16), (16, 32), (32, 16)]]
     weights = [p.clone() for p in params]
     momenta = [torch.zeros_like(p) for p in params]
     optimizer = Muon([{"params": params, "hidden": True}], lr=0.02)
@@ -99,7 +103,7 @@ def test_batched_step_is_bitwise_that_of_each_matrix_and_leaves_the_gradients(mo
 
         optimizer.step()
         for tensors in zip(weights, grads, momenta, strict=True):
-            step_one_matrix_(*tensors, dtype=dtype, keep=keep)
+            step_one_matrix_(*tensors, dtype=torch.bfloat16 if has_fast_bfloat16 else dtype, keep=keep)
 
         assert all(map(torch.equal, params, weights))
         assert all(map(torch.equal, optimizer.first_moments(), momenta))
@@ -113,6 +117,18 @@ def test_limit_clamps_adamws_momentum_on_both_sides_and_only_where_it_has_change
 
     optimizer.limit_moments_(lambda tensor: tensor[:3])
     assert optimizer.state[p]["exp_avg"].tolist() == [2 * muon.LONGEST, -2 * muon.LONGEST, 3, 100]
+
+
+@pytest.mark.parametrize("betas", [(0.9, 0.95), (torch.tensor([0.9]), torch.tensor([0.95]))])
+@pytest.mark.parametrize("dtype", [torch.float32, torch.bfloat16, torch.float16])
+def test_batched_limit_is_bitwise_that_of_each_tensor(dtype, betas):
+    p = torch.zeros(100, dtype=dtype)
+    exp_avg_sq = torch.linspace(1, 4, 100, dtype=dtype)
+    optimizer = Muon([p], betas=betas)
+    optimizer.state[p] = {"exp_avg": torch.full_like(p, 1000), "exp_avg_sq": exp_avg_sq, "step": 1}
+
+    optimizer.limit_moments_()
+    assert torch.equal(optimizer.state[p]["exp_avg"], exp_avg_sq.sqrt().mul_(muon.LONGEST * largest_ratio(*betas)))
 
 
 def test_query_key_and_value_are_orthogonalized_separately():
