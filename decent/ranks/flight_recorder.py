@@ -23,7 +23,7 @@ def dump_on_request(rank: int) -> None:
         os.mkfifo(path)
         pipe = os.open(path, os.O_RDWR)  # With a writer of its own, the pipe stays open between requests.
     except OSError as error:
-        logger.warning(f"Cannot create {path} for TORCH_NCCL_DEBUG_INFO_PIPE_FILE ({error.strerror}): going on without")
+        logger.warning(f"Cannot create {path} for TORCH_NCCL_DEBUG_INFO_PIPE_FILE: {error.strerror}")
         return
 
     def serve() -> None:
