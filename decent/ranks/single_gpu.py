@@ -51,7 +51,8 @@ def _identify_gpu(gpu: torch.device, selection: str) -> str:
         return f"{host}/{selection}"
 
     # Some of AMD's cards have a placeholder for a UUID, and differ only in their PCI addresses.
-    return f"{host}/{card.uuid} {card.pci_domain_id}:{card.pci_bus_id}:{card.pci_device_id}"
+    pci_address = [getattr(card, name, None) for name in ("pci_domain_id", "pci_bus_id", "pci_device_id")]
+    return f"{host}/{card.uuid} {pci_address}"
 
 
 def explain_shared_gpu(gpu_id: str, all_gpu_ids: Sequence[str]) -> str:

@@ -17,8 +17,9 @@ from decent.ranks.world import World
         ([("0", "a", 3), ("0", "b", 3)], False),
         ([("0", "placeholder", 3), ("1", "placeholder", 4)], False),
         ([("MIG-GPU-a/1/0", "a", 3), ("MIG-GPU-a/2/0", "a", 3)], False),
+        ([("0", "a", None), ("0", "b", None)], False),
     ],
-    ids=["same", "named differently", "numbered alike", "AMD cards without UUIDs", "slices of one card"],
+    ids=["same", "named differently", "numbered alike", "AMD cards without UUIDs", "slices of one card", "no address"],
 )
 def test_only_workers_on_the_same_gpu_are_told_so(monkeypatch, gpus, are_same):
     monkeypatch.setattr(torch.cuda, "is_available", lambda: True)
@@ -29,7 +30,8 @@ def test_only_workers_on_the_same_gpu_are_told_so(monkeypatch, gpus, are_same):
         variables = {"RANK": rank, "WORLD_SIZE": 2, "LOCAL_RANK": 0, "LOCAL_WORLD_SIZE": 2}
         for name, value in (variables | {"CUDA_VISIBLE_DEVICES": selection}).items():
             monkeypatch.setenv(name, str(value))
-        properties = SimpleNamespace(uuid=uuid, pci_domain_id=0, pci_bus_id=bus, pci_device_id=0)
+        address = {} if bus is None else {"pci_domain_id": 0, "pci_bus_id": bus, "pci_device_id": 0}
+        properties = SimpleNamespace(uuid=uuid, **address)
         monkeypatch.setattr(torch.cuda, "get_device_properties", lambda _, properties=properties: properties)
         gpu_ids.append(take_single_gpu(World.from_env(), may_share=False).gpu_id)
 
