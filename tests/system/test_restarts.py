@@ -86,7 +86,8 @@ def test_variable_that_a_module_of_model_py_sets_reaches_the_compiler(launcher, 
         file.write("import tuning, torch._dynamo\nprint('verbose:', torch._dynamo.config.verbose)\n")
 
     with stopping(Machine(launcher, tmp_path / "first", step_s=0)) as [machine]:
-        machine.start(f"{Commands(launcher).lead.replace(str(ROOT), str(checkout))} train.n_steps=5")
+        command = Commands(launcher).lead.replace(f"{ROOT}/scripts", f"{checkout}/scripts")
+        machine.start(f"{command} train.n_steps=5")
         assert machine.exit_code() == 0
         assert re.findall(r"verbose: (\w+)", machine.output) == ["True"]
 
