@@ -146,6 +146,13 @@ choose_python() {
 
     python=$VIRTUAL_ENV/bin/python
     torch=$("$python" -c 'from importlib.util import find_spec; print(find_spec("torch").origin)' 2>/dev/null) || true
+    torch=${torch%/__init__.py}
+
+    # Follow only the links of scripts/environment.sh. A module's own torch may be a link into a package store.
+    while [[ $torch =~ /gpu-build/[0-9]+/torch$ && -L $torch ]]; do
+        torch=$(readlink "$torch")
+    done
+
     if [ "${torch%/lib*/python*}/bin/torchrun" -ef "$torchrun" ]; then
         export PYTHON_EXEC="${PYTHON_EXEC:-$python}"
     fi
