@@ -23,6 +23,13 @@ LAUNCHERS = {
     "torchrun with a wrapper": [*TORCHRUN, "--nproc_per_node=2", *WRAPPER],
 }
 
+# Neither of these is a launcher. A job script may set torchrun's variable by hand, and may have imported torch.
+SUBMIT = "import subprocess, sys, torch; subprocess.run(['env', 'TORCHELASTIC_RUN_ID=1', *sys.argv[1:]])"
+PARENTS = {
+    "shell": ["bash", "-c", '"$@" & wait', "shell", sys.executable],
+    "script that sets the run id": [sys.executable, "-c", SUBMIT, sys.executable],
+}
+
 
 def find_processes(directory):
     """Return the ids of the processes that work in this directory."""
@@ -53,6 +60,11 @@ def read_log(directory):
     return path.read_text() if path.exists() else ""
 
 
+def has_trained_or_stopped(directory):
+    log = read_log(directory)
+    return log.count("Trained to step") > 50 or "has died" in log
+
+
 @pytest.mark.parametrize("name", LAUNCHERS)
 def test_workers_of_a_killed_launcher_say_so_and_leave_a_checkpoint(launcher, tmp_path, name):
     with start_endless_run(launcher, tmp_path, LAUNCHERS[name]) as process:
@@ -81,13 +93,23 @@ def test_worker_whose_launcher_dies_before_it_has_imported_torch_stops_too(launc
 @pytest.mark.lab
 def test_run_goes_on_if_proc_shows_another_pid_namespace(launcher, tmp_path):
     with start_endless_run(launcher, tmp_path, ["unshare", "--pid", "--fork", "--kill-child", *TORCHRUN]):
-        wait_until(lambda: read_log(tmp_path).count("Trained to step") > 50 or "has died" in read_log(tmp_path), 120)
+        wait_until(lambda: has_trained_or_stopped(tmp_path), 120)
     assert "has died" not in read_log(tmp_path)
 
 
-def test_plain_python_trains_on_after_its_shell_has_exited(launcher, tmp_path):
-    shell = ["bash", "-c", '"$@" & wait', "shell", sys.executable]
-    with start_endless_run(launcher, tmp_path, shell) as process:
+@pytest.mark.lab
+def test_detached_run_with_a_run_id_set_by_hand_goes_on(launcher, tmp_path):
+    detach = ["env", "TORCHELASTIC_RUN_ID=1", "setsid", "--fork", sys.executable]
+
+    with build_lab(["unlimited"]) as lab:
+        with start_endless_run(launcher, tmp_path, lab.command(*detach, node="node0", cwd=tmp_path)):
+            wait_until(lambda: has_trained_or_stopped(tmp_path), 120)
+    assert "has died" not in read_log(tmp_path)
+
+
+@pytest.mark.parametrize("name", PARENTS)
+def test_plain_python_trains_on_after_its_parent_has_exited(launcher, tmp_path, name):
+    with start_endless_run(launcher, tmp_path, PARENTS[name]) as process:
         wait_until(lambda: "Trained to step" in read_log(tmp_path), 120)
         process.kill()
 
