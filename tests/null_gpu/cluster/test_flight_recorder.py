@@ -27,7 +27,7 @@ def request_dump_after_an_error():
 
 def request_dump_through_the_pipes():
     """This is the command of docs/troubleshooting.md."""
-    os.system("for pipe in nccl*.pipe; do echo 1 >$pipe; done")
+    os.system("for pipe in nccl*.pipe; do echo 1 1<>$pipe; done")
 
 
 def wait_for_both_dumps(directory):
