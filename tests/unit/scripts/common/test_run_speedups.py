@@ -135,6 +135,13 @@ def test_diverged_run_is_named_in_place_of_a_ratio(make_run, name):
     assert "times" not in sentence
 
 
+@pytest.mark.parametrize(("rise", "verdict"), [(0.24, "1.67 times sooner"), (0.26, "log/islands has risen")])
+def test_run_has_diverged_if_it_ends_over_a_quarter_above_its_best_loss(make_run, rise, verdict):
+    islands = make_run("islands", loss=3.05, earlier_loss=3.05 - rise, step_s=1)
+    [sentence] = describe_speedups([islands, *make_ddp_runs(make_run)])
+    assert verdict in sentence
+
+
 @pytest.mark.parametrize("name", ["islands", "ddp", "ddp-70"])
 @pytest.mark.parametrize(
     "ending",
