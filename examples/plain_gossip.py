@@ -6,22 +6,28 @@ Every worker i has its own parameters x_i. In step t, with the topology's mixing
 
     g_i  =  gradient at x_i          meanwhile, x_i is sent to the peers, and their x_j arrive
     x_i  <- sum_j W_t[i,j] x_j       mix()
-    x_i  <- x_i + update(g_i)        the optimizer, whose state stays local
+    x_i  <- x_i + update(g_i)        the optimizer, AccumAdamW, whose state stays local
     start sending the new x_i        exchange()
 
-So the gradient is computed before mixing, and applied to the mixed parameters.
+So the gradient is computed before mixing, and applied to the mixed parameters. Only W_t comes from the library.
 
 DDP can send a gradient only once it is computed, and needs the result for the same step. Parameters are known a step
-earlier, so they have a whole forward and backward pass to arrive. decent.DecentDP computes the same, up to rounding.
+earlier, so they have a whole forward and backward pass to arrive.
+
+decent.DecentDP and optim.AccumAdamW compute the same as the two classes here, up to rounding.
 """
+
+import math
+from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.utils import parameters_to_vector
+from torch.optim.optimizer import Optimizer, ParamsT
 
 from decent.topology import Topology, build_topology
-from optim import AccumAdamW
+from optim import AccumAdamW as AccumAdamW  # This file does not use it, but users' programs import it from here.
 
 N_STEPS = 300
 
@@ -82,6 +88,56 @@ class PlainGossip(nn.Module):
             p.detach().copy_(values.view_as(p))
 
 
+class PlainAccumAdamW(Optimizer):
+    """AdamW whose moments m and v are updated once per window of s = accum_steps steps, from its mean gradient a.
+
+    That mean is less noisy than a single worker's gradient g. The parameters x still change in every step.
+    """
+
+    def __init__(
+        self,
+        params: ParamsT,
+        lr: float = 1e-3,
+        betas: tuple[float, float] = (0.9, 0.98),
+        eps: float = 1e-8,
+        weight_decay: float = 0.1,
+        accum_steps: int = 8,
+    ) -> None:
+        defaults = {"lr": lr, "betas": betas, "eps": eps, "weight_decay": weight_decay, "accum_steps": accum_steps}
+        super().__init__(params, defaults)
+
+    @torch.no_grad()
+    def step(self) -> None:  # pyright: ignore[reportIncompatibleMethodOverride]
+        for group in self.param_groups:
+            for x in group["params"]:
+                if x.grad is not None:
+                    self._update_(x, x.grad, group)
+
+    def _update_(self, x: Tensor, g: Tensor, group: dict[str, Any]) -> None:
+        lr = group["lr"]
+        b1, b2 = group["betas"]
+        s = group["accum_steps"]
+
+        state = self.state[x]
+        if not state:
+            state.update(t=0, m=torch.zeros_like(x), v=torch.zeros_like(x), a=torch.zeros_like(x))
+        state["t"] += 1
+        t, m, v, a = state["t"], state["m"], state["v"], state["a"]
+
+        # Every step updates the parameters, with temporary moments that include this gradient.
+        k = math.ceil(t / s)  # the number of the window
+        m_hat = (b1 * m + (1 - b1) * g) / (1 - b1**k)
+        v_hat = (b2 * v + (1 - b2) * g**2) / (1 - b2**k)
+        x.copy_((1 - lr * group["weight_decay"]) * x - lr * m_hat / (v_hat.sqrt() + group["eps"]))
+
+        # Only the mean gradient of a whole window enters the stored moments.
+        a += g / s
+        if t % s == 0:
+            m.copy_(b1 * m + (1 - b1) * a)
+            v.copy_(b2 * v + (1 - b2) * a**2)
+            a.zero_()
+
+
 def main() -> None:
     dist.init_process_group("gloo")
     rank = dist.get_rank()
@@ -91,7 +147,7 @@ def main() -> None:
     mlp = nn.Sequential(nn.Linear(8, 32), nn.ReLU(), nn.Linear(32, 1))
     topology = build_topology("exp", world_size, local_world_size=1)  # one peer per step, 1, 2, 4, ... ranks away
     model = PlainGossip(mlp, topology)
-    optimizer = AccumAdamW(model.parameters(), lr=1e-2, accum_steps=2, compile=False)
+    optimizer = PlainAccumAdamW(model.parameters(), lr=1e-2, accum_steps=2)
 
     for _ in range(N_STEPS):
         inputs = torch.randn(64, 8)
