@@ -64,6 +64,12 @@ def test_every_listed_name_is_a_page(capsys):
     assert [docs.main([name]) for name in names] == [0] * len(names)
 
 
+@pytest.mark.parametrize("name", ["README", "README.md", "../README.md"])
+def test_readme_is_the_main_page_and_not_that_of_a_directory(capsys, name):
+    assert docs.main([name]) == 0
+    assert capsys.readouterr().out.startswith("# Decentralized GPT-2\n")
+
+
 @pytest.mark.parametrize("name", EARLIER_PAGES)
 def test_name_of_an_earlier_page_still_prints_a_page(capsys, name):
     assert docs.main([f"docs/{name}.md"]) == 0
