@@ -89,9 +89,10 @@ def rehearse(
 
 
 def wait_for_memory(settings: Table, run: RunFacts, n_workers: int, *, report: Callable[[str], object]) -> bool:
-    """Rehearse a step until the GPUs have room for it. Raises a ValueError if it fails for another reason.
+    """Try a step on this machine alone until its GPUs have room for it. Raises a ValueError at any other failure.
 
-    Return whether that took a wait. If not, the run may need more memory than a rehearsal, which no wait would mend.
+    Return whether any attempt ran out of memory. If none did, waiting may not help: the real run may need more memory
+    than a step on one machine does.
 
     Args:
         report: is called about once a second, with the reason why this machine does not train.
