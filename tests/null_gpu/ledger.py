@@ -2,9 +2,11 @@
 
     python -m tests.null_gpu.ledger config/short-gpt2-small.toml
     python -m tests.null_gpu.ledger config/gpt2-small.toml --nanogpt ../nanoGPT   # its model and step, at our sizes
+    NULL_GPU_GIB=80 python -m tests.null_gpu.ledger config/gpt2-small.toml        # on a card of 80 GiB, not 40
 
 The process is rank 0 of 4 nodes with 4 A100s, on the null GPU. Its peers do not exist, and no kernel runs, so "auto"
-stands for int8 and one fragment. The milliseconds come from a roofline, and are not measured.
+stands for int8 and one fragment. The milliseconds come from a roofline, and are not measured. The lines below the table
+give the micro-batch size, which is searched for as in train.py, and the peak memory of the steps.
 """
 
 import io
@@ -14,7 +16,8 @@ import runpy
 import subprocess
 import sys
 import tempfile
-from collections.abc import Callable
+import time
+from collections.abc import Callable, Iterator
 from contextlib import redirect_stderr
 from pathlib import Path
 from typing import NamedTuple
@@ -31,6 +34,7 @@ from config import Config, load_config
 from decent import World, allreduce_dp
 from decent.ranks import groups
 from decent.replica import wrapping
+from decent.run.hardware.micro_batch import choose_micro_batch_size
 from scripts.common.command_line import make_parser, with_exit_code
 from scripts.common.markdown_table import markdown
 from tests.null_gpu import driver
@@ -42,7 +46,13 @@ N_STEPS = 8  # AccumAdamW's window, the topologies and the momentum's fragments 
 N_WARMUP_STEPS = 16  # DDP times its first ten steps.
 LAUNCH_S = 2e-6  # the gap between two kernels
 
-Step = Callable[[Tensor, Tensor], None]  # takes the inputs and the targets
+Step = Callable[[Tensor, Tensor, int], None]  # takes the inputs, the targets and the micro-batch size
+
+
+class Program(NamedTuple):
+    model: nn.Module  # the wrapper that `step` calls
+    step: Step
+    choose_micro_batch_size: Callable[[], int]
 
 
 class Roofline(NamedTuple):
@@ -75,7 +85,14 @@ def main(argv: list[str] | None) -> int:
     if "NULL_GPU_SM" not in os.environ:
         return _run_again_on_null_gpu()
 
-    _print_ledger(_count_step(cfg, args.nanogpt), by_operation=args.operations)
+    try:
+        ledger, summary = _count_step(cfg, args.nanogpt)
+    except torch.OutOfMemoryError:
+        print(f"Out of GPU memory, with {torch.cuda.memory_allocated() / 1e9:.2f} GB of tensors")
+        return 1
+
+    _print_ledger(ledger, by_operation=args.operations)
+    print("", *summary, sep="\n")
     return 0
 
 
@@ -92,34 +109,51 @@ def _run_again_on_null_gpu() -> int:
     """Run this command in a process that loads the driver at its start, and return its exit code."""
     ranks = {"RANK": "0", "LOCAL_RANK": "0", "WORLD_SIZE": str(WORLD_SIZE), "LOCAL_WORLD_SIZE": str(NODE_SIZE)}
     with tempfile.TemporaryDirectory() as directory:
-        env = os.environ | ranks | driver.A100.variables | driver.build(Path(directory))
+        card = driver.A100._replace(memory_gib=float(os.environ.get("NULL_GPU_GIB", driver.A100.memory_gib)))
+        env = os.environ | ranks | card.variables | driver.build(Path(directory))
         env["TORCHINDUCTOR_COMPILE_THREADS"] = "1"
         env["TORCH_NCCL_ENABLE_MONITORING"] = "0"
         return subprocess.run([sys.executable, *sys.orig_argv[1:]], env=env, check=False).returncode
 
 
-def _count_step(cfg: Config, nanogpt: Path | None) -> dict[tuple[str, str], Work]:
-    """Return the mean work of a step, by phase and operation."""
+def _count_step(cfg: Config, nanogpt: Path | None) -> tuple[dict[tuple[str, str], Work], list[str]]:
+    """Return the mean work of a step by phase and operation, and lines about its micro-batches and its memory."""
     counter = WorkCounter()
     _connect_to_absent_peers()
     with patch.dict(os.environ, NULL_GPU_COPIES="1"):  # DDP sends the layout of its buckets through the GPU.
-        step = _build_nanogpt_step(cfg, counter, nanogpt) if nanogpt else _build_step(cfg, counter)
+        program = _build_nanogpt(cfg, counter, nanogpt) if nanogpt else _build_ours(cfg, counter)
 
+    pass_sizes: list[int] = []
+    program.model.register_forward_pre_hook(lambda _, inputs: pass_sizes.append(len(inputs[0])))
     batch_size = cfg.train.global_batch_size // WORLD_SIZE
     batch = torch.zeros(2, batch_size, cfg.train.context_length, dtype=torch.long).pin_memory()
 
     def run(n_steps: int) -> None:
         for _ in range(n_steps):
-            step(*(tokens.to("cuda", non_blocking=True) for tokens in batch))
+            x, y = (tokens.to("cuda", non_blocking=True) for tokens in batch)
+            program.step(x, y, micro_batch_size)
 
+    start_s = time.process_time()
     with redirect_stderr(io.StringIO()):  # Inductor prints the path of each graph that it compiles.
-        run(N_WARMUP_STEPS)
+        micro_batch_size = program.choose_micro_batch_size()
+        torch.cuda.reset_peak_memory_stats()
+        run(1)
+        compile_s = time.process_time() - start_s
+        run(N_WARMUP_STEPS - 1)
+
     counter.reset()
     with counter:
         run(N_STEPS)
 
     dist.destroy_process_group()
-    return {key: work / N_STEPS for key, work in counter.work.items()}
+    summary = [
+        f"Micro-batch size: {micro_batch_size}",
+        f"Sizes compiled: {', '.join(map(str, dict.fromkeys(pass_sizes)))}",
+        f"CPU time of the search and the first step: {compile_s:.0f} s",
+        f"Peak of tensors: {torch.cuda.max_memory_allocated() / 1e9:.2f} GB",
+        f"Peak reserved: {torch.cuda.max_memory_reserved() / 1e9:.2f} GB",
+    ]
+    return {key: work / N_STEPS for key, work in counter.work.items()}, summary
 
 
 def _connect_to_absent_peers() -> None:
@@ -135,8 +169,21 @@ def _connect_to_absent_peers() -> None:
     wrapping.synchronize_ = lambda *_, **__: None
 
 
-def _build_step(cfg: Config, counter: WorkCounter) -> Step:
-    """Return a function with the statements of train.py's loop that reach the GPU."""
+class _Zeros:
+    """A dataset for the search for a micro-batch size."""
+
+    def __init__(self, context_length: int) -> None:
+        self._context_length = context_length
+
+    def batches(
+        self, _split: str, _steps: range, _rows: slice, batch_size: int, device: torch.device
+    ) -> Iterator[tuple[Tensor, Tensor]]:
+        x = torch.zeros(batch_size, self._context_length, dtype=torch.long, device=device)
+        yield x, x.clone()
+
+
+def _build_ours(cfg: Config, counter: WorkCounter) -> Program:
+    """Return the statements of train.py that reach the GPU."""
     world = World.from_env()
     with torch.device("cuda"):
         gpt = train.build_model(cfg.model, cfg.train.context_length)
@@ -144,9 +191,16 @@ def _build_step(cfg: Config, counter: WorkCounter) -> Step:
     lr = cfg.train.lr_schedule.lr
     optimizer = train.build_optimizer(gpt, cfg.train.optim, lr=lr, embedding=gpt.wte.weight, compile=cfg.train.compile)
     model = train.data_parallel(gpt, cfg, world, optimizer)
+    model.accumulate_in_buckets()
 
-    def step(x: Tensor, y: Tensor) -> None:
-        grad_accum_steps = math.ceil(len(x) / (cfg.train.micro_batch_size or len(x)))
+    def search() -> int:
+        dataset = _Zeros(cfg.train.context_length)
+        return choose_micro_batch_size(
+            cfg, world, model, dataset=dataset, autocast=autocast, measurements={}, optimizer=optimizer
+        )
+
+    def step(x: Tensor, y: Tensor, micro_batch_size: int) -> None:
+        grad_accum_steps = math.ceil(len(x) / micro_batch_size)
         train.forward_and_backward(model, x, y, grad_accum_steps, autocast, scaler, len(x))
 
         if cfg.train.grad_norm_clip:
@@ -160,10 +214,10 @@ def _build_step(cfg: Config, counter: WorkCounter) -> Step:
             model.exchange()
         optimizer.zero_grad()
 
-    return step
+    return Program(model, step, search)
 
 
-def _build_nanogpt_step(cfg: Config, counter: WorkCounter, clone: Path) -> Step:
+def _build_nanogpt(cfg: Config, counter: WorkCounter, clone: Path) -> Program:
     """Return a step of nanoGPT's model and optimizer under DDP, without gradient accumulation."""
     nanogpt = runpy.run_path(str(clone / "model.py"))
     sizes = {"n_layer": cfg.model.n_layers, "n_head": cfg.model.n_heads, "n_embd": cfg.model.n_embd}
@@ -177,7 +231,7 @@ def _build_nanogpt_step(cfg: Config, counter: WorkCounter, clone: Path) -> Step:
     model.reducer._push_all_rebuilt_params()
     model.reducer._rebuild_buckets()
 
-    def step(x: Tensor, y: Tensor) -> None:
+    def step(x: Tensor, y: Tensor, _micro_batch_size: int) -> None:
         with torch.autocast("cuda", torch.bfloat16):
             _, loss = model(x, y)
         loss.backward()
@@ -188,7 +242,7 @@ def _build_nanogpt_step(cfg: Config, counter: WorkCounter, clone: Path) -> Step:
             optimizer.step()
         optimizer.zero_grad()
 
-    return step
+    return Program(model, step, lambda: cfg.train.global_batch_size // WORLD_SIZE)
 
 
 def _print_ledger(ledger: dict[tuple[str, str], Work], *, by_operation: bool) -> None:
