@@ -18,6 +18,7 @@ AS_TEXT = "tags and control words are tokens too; pandoc -t plain leaves them ou
 AS_WELL = 0.02
 CODECS = ("int8", "int4", "int1")
 COPIES = 4
+EMERGENCY_STAGGER_S = 0.5
 EXCHANGE_COPIES = {"float32": 1.0, "bfloat16": 2.3, "int8": 0.7, "int4": 0.35, "int1": 2.0, "auto": 2.0}
 HERE = "here"
 IDENTITY_KEYS = ("train.seed", "train.backend", "train.context_length", "model.")

@@ -6,6 +6,7 @@ import pytest
 
 from decent.run.checkpoint import manager
 from tests.support.checkpoints import SAVING, rewind, run_in, steps_saved
+from tests.support.faults.disks import finish_saves_at_once
 from tests.support.faults.processes import set_attribute
 from tests.support.injection import inject
 
@@ -67,7 +68,7 @@ def test_copied_and_linked_checkpoints_survive(launcher, finished, tmp_path):
 
 
 def test_checkpoints_by_the_timer_push_out_none_that_was_asked_for(launcher, tmp_path):
-    in_every_step = inject(set_attribute, manager, "LONGEST_S", 1e-6)
+    in_every_step = inject(set_attribute, manager, "LONGEST_S", 1e-6) + inject(finish_saves_at_once)
     options = ("log.checkpoint_interval=4", "log.keep_checkpoints=3")
     run_in(tmp_path, launcher, *options, first=in_every_step, code=0)
     assert steps_saved(tmp_path) == [4, 8, 12]

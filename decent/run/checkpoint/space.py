@@ -67,8 +67,8 @@ def warn_unless_room(folder: Path, cfg: Config, first_step: int, *, checkpoint_b
 
         if shortage := _describe_shortage(folder, needed_bytes):
             logger.warning(
-                f"{shortage} for {contents}. When it is full, older checkpoints are removed early, and then saving "
-                "fails: free some space, lower log.keep_checkpoints, raise log.keep_interval, "
+                f"{shortage} for {contents}. When it is full, older checkpoints are removed early, and then no "
+                "whole one is saved: free some space, lower log.keep_checkpoints, raise log.keep_interval, "
                 f"or link {folder} to a larger disk"
             )
 

@@ -1,6 +1,8 @@
 """Full disks, passing errors, and imitations of mounted buckets."""
 
 import builtins
+import errno
+import fcntl
 import io
 import os
 import re
@@ -8,6 +10,8 @@ import resource
 import sys
 
 from decent.run import initial_weights, lock, shared_bucket, start
+from decent.run.checkpoint import storage
+from decent.run.checkpoint.manager import Checkpoints
 from tests.support.faults.processes import raise_error
 from tests.support.injection import arm, inject, replacing
 
@@ -18,6 +22,35 @@ LACKS_INITIAL_MODEL = inject(raise_error, OSError()).at_call(1, initial_weights,
 def fill_disk(*, max_file_bytes):
     """Make every write beyond this size of a file fail."""
     resource.setrlimit(resource.RLIMIT_FSIZE, (max_file_bytes, max_file_bytes))
+
+
+def limit_disk_to(n_files):
+    """Make a directory of checkpoints hold only so many workers' files. Hard links to one file count once."""
+    strike = arm("filled the disk")
+
+    @replacing(storage, "write_worker")
+    def write_worker(original, folder, *args):
+        with open("disk.lock", "w") as lock_file:  # The ranks share their working directory.
+            fcntl.flock(lock_file, fcntl.LOCK_EX)
+            if len({path.stat().st_ino for path in folder.parent.glob("*/worker-*.pt")}) >= n_files:
+                strike()
+                raise OSError(errno.EDQUOT, os.strerror(errno.EDQUOT))
+            return original(folder, *args)
+
+
+def finish_saves_at_once():
+    """Imitate a disk that is faster than a step."""
+
+    @replacing(Checkpoints, "save")
+    def save(original, checkpoints, *args):
+        original(checkpoints, *args)
+        checkpoints.wait()
+
+
+def refuse_hard_links():
+    @replacing(os, "link")
+    def link(*_):
+        raise OSError(errno.EPERM, os.strerror(errno.EPERM))
 
 
 def fail_once(name, pattern, error_number):

@@ -6,7 +6,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.run.checkpoint.resume import LocalPart, sort_by_progress
-from decent.run.checkpoint.retention import Candidate, select_expendable, select_newest_shared, select_obsolete
+from decent.run.checkpoint.retention import (
+    Candidate,
+    select_expendable,
+    select_newest_shared,
+    select_obsolete,
+    select_replaced_states,
+)
 
 
 @given(st.lists(st.sampled_from(["scheduled", "timer", "emergency"])), st.booleans(), st.integers(1, 5))
@@ -46,6 +52,29 @@ def test_permanent_emergency_checkpoint_stays_unless_its_step_has_a_complete_one
     newest = Candidate("step-2", True)
     assert select_obsolete([emergency, newest], 1) == []
     assert select_obsolete([Candidate("step-1", True, is_permanent=True), emergency, newest], 1) == ["step-1-left"]
+
+
+@given(st.lists(st.tuples(st.booleans(), st.booleans()), min_size=1))
+def test_single_states_leave_the_newest_the_last_sound_and_the_permanent_ones(kinds):
+    whole = Candidate("whole", True)
+    states = [
+        Candidate(str(i), True, is_emergency=True, is_permanent=permanent, loss_is_elevated=elevated)
+        for i, (permanent, elevated) in enumerate(kinds)
+    ]
+
+    on_disk = [whole]
+    for state in states:
+        replaced = select_replaced_states([*on_disk, state])
+        on_disk = [candidate for candidate in [*on_disk, state] if candidate.name not in replaced]
+
+    last_sound = [state for state in states if not state.loss_is_elevated][-1:]
+    assert set(on_disk) == {whole, states[-1], *last_sound, *(state for state in states if state.is_permanent)}
+
+
+def test_last_state_from_before_a_spike_outlives_complete_checkpoints_until_the_loss_recovers():
+    candidates = [Candidate("sound", True, is_emergency=True), Candidate("elevated", True, loss_is_elevated=True)]
+    assert select_obsolete(candidates, 2) == []
+    assert select_obsolete([*candidates, Candidate("recovered", True)], 2) == ["sound"]
 
 
 def test_emergency_checkpoint_must_be_ahead_by_more_than_its_lag():
