@@ -11,11 +11,11 @@ from timing exchanges of growing size before training, unless the run has measur
 """
 
 import math
-import statistics
 import time
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import replace
+from functools import cache
 from typing import NamedTuple, Protocol
 
 import numpy as np
@@ -28,7 +28,7 @@ from decent.ranks.connection import Connection
 from decent.ranks.gathering import Gathering
 from decent.ranks.groups import CPU, close_at_end, new_group, transport_device
 from decent.ranks.world import World
-from decent.topology import Topology
+from decent.topology import Round, Topology
 from decent.transport.background import Instant
 
 MAX_FRAGMENTS = 2**10
@@ -302,9 +302,9 @@ def estimate(
     # A rank's handshake includes its wait for a late peer. The last rank of a group sees the latency alone.
     steps_by_round: dict[int, list[tuple[float, float, float]]] = defaultdict(list)
     for step, (round_, fraction) in enumerate(sent):
-        groups = [list(group) for group in set(topology.rounds[round_ % topology.period])]
-        round_trip_s = max(handshakes_s[group, step].min() for group in groups)
-        transfer_s = max(transfers_s[group, step].mean() for group in groups)
+        members, starts, sizes = _index_groups(topology.rounds[round_ % topology.period])
+        round_trip_s = np.minimum.reduceat(handshakes_s[members, step], starts).max()
+        transfer_s = (np.add.reduceat(transfers_s[members, step], starts) / sizes).max()
         if fraction > 0:
             steps_by_round[round_ % topology.period].append((round_trip_s, transfer_s, fraction))
 
@@ -317,8 +317,19 @@ def estimate(
         links.append(Link(round_trip_s + extra_latency_s, _upper_quartile(whole_transfers_s)))
     slowest = Link(max(link.latency_s for link in links), max(link.transfer_s for link in links))
 
-    compute_s = max(statistics.median(rank_times_s) for rank_times_s in computes_s.tolist())
+    compute_s = float(np.median(computes_s, axis=1).max())
     return slowest, compute_s
+
+
+@cache
+def _index_groups(round_: Round) -> tuple[NDArray[np.intp], NDArray[np.intp], NDArray[np.intp]]:
+    """Return the members of a round's groups, concatenated, and each group's start among them and its size.
+
+    numpy can then reduce all groups in one call. A loop over them would delay every step of a run with many workers.
+    """
+    groups = list(set(round_))
+    sizes = np.array([len(group) for group in groups])
+    return np.concatenate(groups), sizes.cumsum() - sizes, sizes
 
 
 def _upper_quartile(values: list[float]) -> float:
