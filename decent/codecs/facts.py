@@ -13,7 +13,7 @@ class CodecFacts(NamedTuple):
         buffer_copies: The memory that an exchange allocates for its whole fragment.
         in_flight_copies: The memory that it allocates for the chunks in flight.
         state_copies: The memory of what it remembers of earlier exchanges. For int1, this is per round and island.
-        fragment_factor: It splits the parameters into this many times fragments fragments.
+        fragment_factor: The factor by which it multiplies the number of fragments that `fragments` sets.
         is_modular: Whether it sends values modulo a range, which works only on some topologies.
     """
 
