@@ -67,11 +67,14 @@ class Case(NamedTuple):
     compile_wrapper: bool = False
     changes_fragments: bool = False
     has_custom_rule: bool = False
+    max_period: int = 4
 
     @property
     def n_steps(self):
-        """Enough steps to send every fragment in every round. The topologies here have at most four rounds."""
-        return max(8, 2 + 4 * count_parts(self.gossip_every, self.comm_dtype)) + 10 * self.changes_fragments
+        """Enough steps to send every fragment in every round."""
+        return (
+            max(8, 2 + self.max_period * count_parts(self.gossip_every, self.comm_dtype)) + 10 * self.changes_fragments
+        )
 
     def gossip_every_at(self, step):
         return (self.gossip_every, 2, 5, 1, 4, 2)[step // 4 % 6] if self.changes_fragments else self.gossip_every
@@ -157,6 +160,21 @@ def cases_of(world):
     if world == (3, 3):
         for comm_dtype in (None, torch.int8, INT1):
             cases.append(Case("ring", "accumadamw", comm_dtype, 2, dtype=torch.float64, has_custom_rule=True))
+    return cases
+
+
+def cases_on_odd_nodes(world):
+    """Return alternating-exp-ring with every codec, in fragments, and with weights and islands where they fit."""
+    plain = Case("alternating-exp-ring", max_period=build_topology("alternating-exp-ring", *world).period)
+    exact = plain._replace(dtype=torch.float64)  # Values then round the same way as in the simulation.
+    shares = tuple(random.Random(str(world)).choices(range(1, 15), k=world[0]))
+
+    formats = [(None, 3), (torch.bfloat16, 1), (torch.int8, 1), (INT4, 1), (INT1, 1)]
+    cases = [plain, *(exact._replace(comm_dtype=comm_dtype, gossip_every=k) for comm_dtype, k in formats)]
+    for comm_dtype in (torch.int8, INT1):
+        cases.append(exact._replace(comm_dtype=comm_dtype, gossip_every=3, shares=shares, changes_fragments=True))
+        if world[1] == 4:
+            cases.append(exact._replace(comm_dtype=comm_dtype, island_size=2))
     return cases
 
 

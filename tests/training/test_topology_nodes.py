@@ -81,6 +81,8 @@ def test_other_backends_ignore_the_key(launcher, method):
     ("overrides", "n_workers", "parts"),
     [
         (AER, 2, ["1 node x 2 workers", "train.topology_node_size=1"]),
+        (f"{AER} train.global_batch_size=9", 3, ["1 node x 3 workers", "add a worker"]),
+        (f"{AER} train.global_batch_size=9", 9, ["as 3 nodes with train.topology_node_size=3"]),
         (AER, 1, ["1 node x 1 workers", "train.topology_node_size"]),
         (f"{AER} train.topology_node_size=2", 2, ["1 node x 2 workers", "train.topology_node_size=1"]),
         ("train.topology_node_size=3", 2, ["train.topology_node_size = 3", "1, 2"]),

@@ -8,14 +8,25 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.codecs.int8 import factor_mixing_matrix, plan_modulo
-from decent.topology import BLOCK, TOPOLOGIES, RoundOrder, build_topology, choose_part, make_symmetric
+from decent.topology import (
+    BLOCK,
+    TOPOLOGIES,
+    RoundOrder,
+    build_topology,
+    choose_part,
+    make_symmetric,
+    preferred_topology,
+)
 
 
 @st.composite
 def topologies(draw):
     name = draw(st.sampled_from([*TOPOLOGIES]))
     local = draw(st.integers(1, 5))
-    nodes = draw(st.integers(1, 10).map(lambda half: 2 * half) if name == "alternating-exp-ring" else st.integers(1, 8))
+    if name == "alternating-exp-ring":
+        nodes = draw(st.integers(2, 20).filter(lambda nodes: nodes % 2 == 0 or local > 1))
+    else:
+        nodes = draw(st.integers(1, 8))
     return build_topology(name, nodes * local, local)
 
 
@@ -164,6 +175,47 @@ def test_alternating_exp_ring_contracts_on_any_even_number_of_nodes(n_nodes):
     assert np.abs(eigenvalues).max() < 0.75 ** (topology.period / 2)
 
 
+ODD_NODE_COUNTS = range(3, 40, 2)
+
+
+@pytest.mark.parametrize("n_nodes", ODD_NODE_COUNTS)
+def test_one_of_an_odd_number_of_nodes_sits_out_each_pairing_and_the_others_send_once(n_nodes):
+    topology = build_topology("alternating-exp-ring", 2 * n_nodes, 2)
+    group_sizes = np.array([[len(group) for group in round_[::2]] for round_ in topology.rounds])  # (rounds, nodes)
+    assert set(group_sizes.flat) == {2, 4}
+
+    sends_by_pairing = (group_sizes == 4).reshape(-1, 2, n_nodes).sum(axis=1)
+    for sends in sends_by_pairing:
+        assert sorted(sends) == [0] + [1] * (n_nodes - 1)
+
+
+@pytest.mark.parametrize("n_nodes", ODD_NODE_COUNTS)
+def test_an_odd_number_of_nodes_mixes_within_33_steps_from_any_round(n_nodes):
+    topology = build_topology("alternating-exp-ring", 2 * n_nodes, 2)
+    matrices = [topology.matrix(round_) for round_ in range(topology.period)]
+
+    for first in range(topology.period):
+        disagreement = np.eye(2 * n_nodes) - 1 / (2 * n_nodes)
+        for step in range(first, first + 33):
+            disagreement = matrices[step % topology.period] @ disagreement
+        assert np.linalg.norm(disagreement, 2) < 0.01
+
+
+@pytest.mark.parametrize(
+    ("n_nodes", "island_size", "name"),
+    [
+        (1, 1, "exp"),
+        (4, 4, "alternating-exp-ring"),
+        (5, 1, "alternating-exp-ring"),
+        (5, 2, "alternating-exp-ring"),
+        (5, 4, "exp"),
+        (6, 8, "exp"),
+    ],
+)
+def test_alternating_exp_ring_is_preferred_wherever_it_fits(n_nodes, island_size, name):
+    assert preferred_topology(4 * n_nodes, 4, island_size) == name
+
+
 @pytest.mark.parametrize(("n_nodes", "name"), [(1, "exp"), (2, "alternating-exp-ring"), (3, "exp")])
 def test_default_topology_fits_the_number_of_nodes(n_nodes, name):
     for local in (1, 4):
@@ -177,7 +229,8 @@ def test_default_topology_fits_the_number_of_nodes(n_nodes, name):
     [
         ("star", 4, 1, 1, '"star".* exp'),
         ("alternating-exp-ring", 4, 4, 1, '1 node x 4 .*"exp"'),
-        ("alternating-exp-ring", 12, 4, 2, "even .* 3 nodes x 4 "),
+        ("alternating-exp-ring", 3, 1, 1, "several workers each.* 3 nodes x 1 "),
+        ("alternating-exp-ring", 12, 4, 4, "several islands each.* 3 nodes x 4 "),
         ("alternating-exp-ring", 12, 1, 4, "even .* 3 islands x 4 "),
         ("exp", 6, 4, 1, "6 workers .* 4"),
         ("exp", 0, 1, 1, "0 workers"),

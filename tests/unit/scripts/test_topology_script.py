@@ -41,14 +41,17 @@ def test_distance_to_the_mean():
     assert script.distances(build_topology("ring", 6, 1))[:5] == pytest.approx([1, 1, 1 / 2, 1 / 4, 1 / 8])
 
 
-def test_all_topologies_that_fit_are_compared(tmp_path, capsys):
-    assert script.main(["--nodes", "3", "--gpus", "2", "--out", str(tmp_path / "a.svg")]) == 0
+@pytest.mark.parametrize(("island_size", "left_out"), [("1", set()), ("2", {"alternating-exp-ring"})])
+def test_all_topologies_that_fit_are_compared(tmp_path, capsys, island_size, left_out):
+    options = ["--nodes", "3", "--gpus", "2", "--island-size", island_size]
+    assert script.main([*options, "--out", str(tmp_path / "a.svg")]) == 0
     *lines, image = capsys.readouterr().out.splitlines()
-    assert {line.split(":")[0] for line in lines} == {*script.TOPOLOGIES} - {"alternating-exp-ring"}
-    assert lines[0] == "complete: each NIC sends 1.67 x model size per step; mixes in 1 step"
+    assert {line.split(":")[0] for line in lines} == {*script.TOPOLOGIES} - left_out
+    volume = {"1": 1.67, "2": 1.33}[island_size]  # of a ring all-reduce among six workers, or three islands
+    assert lines[0] == f"complete: each NIC sends {volume} x model size per step; mixes in 1 step"
     assert ">Relative distance to the mean</text>" in Path(image).read_text()
 
 
 def test_topology_that_does_not_fit_gives_a_one_line_error(refusal):
-    line = refusal(script.main, "alternating-exp-ring", "--nodes", 3)
+    line = refusal(script.main, "alternating-exp-ring", "--nodes", 3, "--gpus", 1)
     assert all(f'"{name}"' in line for name in ("exp", "ring", "complete"))

@@ -1,5 +1,8 @@
 """int8 quantization in one process: its arithmetic, and the guarantee that no code ever wraps around."""
 
+from itertools import product
+
+import numpy as np
 import pytest
 import torch
 from hypothesis import given, settings
@@ -8,10 +11,10 @@ from hypothesis import strategies as st
 from decent import build_topology
 from decent.codecs.int8 import REACH, AbsmaxInt8, factor_mixing_matrix, on_grid, plan_modulo
 from decent.simulate import mixing
-from decent.topology import BLOCK, TOPOLOGIES
+from decent.topology import BLOCK, TOPOLOGIES, plan_group
 
 WORLDS = [("exp", 2, 2), ("exp", 8, 8), ("exp", 3, 3), ("exp", 6, 2), ("ring", 3, 3), ("ring", 8, 8)]
-WORLDS += [("alternating-exp-ring", *nodes) for nodes in ((4, 1), (8, 2), (6, 1))]
+WORLDS += [("alternating-exp-ring", *nodes) for nodes in ((4, 1), (8, 2), (6, 1), (6, 2), (9, 3), (10, 2))]
 WORLDS += [("exp", 16, 4), *((name, 8, 4) for name in TOPOLOGIES if name != "complete")]
 
 
@@ -39,6 +42,39 @@ def test_no_element_wraps_whatever_the_updates(world, gossip_every, steps, seed)
         mean += u.double().mean(0)
         mix_([x], step)
     torch.testing.assert_close(x.double().mean(0), mean, atol=3e-5, rtol=0)  # roundings of float32, of values up to 40
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("world", [(6, 2), (9, 3), (10, 2), (14, 2), (20, 4, 2)], ids=str)
+def test_worst_updates_come_close_to_the_range_on_an_odd_number_of_nodes_but_do_not_wrap(world):
+    """Each parameter gets the signs that drive one worker furthest from its peer. The simulation asserts the range."""
+    topology = build_topology("alternating-exp-ring", *world)
+    n = topology.world_size
+    n_steps = 6 * topology.period
+    islands = np.kron(np.eye(n // topology.island_size), np.full((topology.island_size,) * 2, 1 / topology.island_size))
+
+    updates = torch.zeros(n_steps + topology.period, n, topology.smallest_part)
+    largest_distance = 0.0
+    for column, (last_step, rank) in enumerate(product(range(n_steps, len(updates)), range(n))):
+        peer = plan_group(topology, last_step, rank).receive_from
+        if peer is None:
+            continue
+
+        collective, _ = factor_mixing_matrix(topology, last_step)
+        influence = collective[rank] - collective[peer]
+        distance = 0.0
+        for step in range(last_step, 0, -1):
+            updates[step, :, column] = torch.from_numpy(np.sign(influence @ islands))
+            distance += np.abs(influence @ islands).sum()
+            influence = influence @ topology.matrix(step - 1)
+        largest_distance = max(largest_distance, distance)
+    assert largest_distance > 0.8 * REACH * plan_modulo(topology).cell
+
+    x = torch.zeros_like(updates[0])
+    mix_ = mixing([x], topology, torch.int8)
+    for step, update in enumerate(updates):
+        x += update
+        mix_([x], step)
 
 
 class AsIfOnGPU(torch.Tensor):
