@@ -47,6 +47,7 @@ def test_papers_arms_reach_the_parameters_of_train_py(launcher, name):
     ("n_workers", "overrides"),
     [
         (1, "train.grad_norm_clip=0 train.sampling=epochs log.eval_full=true train.max_tokens=1000"),
+        (6, "train.global_batch_size=6 train.topology=None train.topology_node_size=2"),
         (3, "train.global_batch_size=6 train.topology=ring train.optim.nesterov=true train.lr_schedule.name=wsd"),
         (4, "train.topology=None train.topology_node_size=1 train.seed=7 model.n_positions=20"),
         (2, "train.optim.name=muon train.average_moments_every=0 train.timeout_s=99 log.keep_checkpoints=1"),
