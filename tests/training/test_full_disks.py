@@ -12,9 +12,13 @@ from types import SimpleNamespace
 import pytest
 import torch
 
+from config import load_config
 from decent.run.checkpoint import storage
 from decent.run.checkpoint.manager import Checkpoints
 from decent.run.weights.best_model import read_score
+from decent.runtime_model import Cluster
+from scripts.common.disk_costs import checkpoint_bytes
+from scripts.common.hardware import configured_method
 from tests.support.checkpoints import SAVING, run_in, run_on_disks, steps_saved
 from tests.support.injection import arm, inject, replacing
 
@@ -101,6 +105,25 @@ def test_warning_before_training_knows_the_size_of_a_checkpoint(launcher, method
     estimate_mb = float(re.findall(r"of about ([\d.]+) MB", warning)[0])
     written_mb = sum(path.stat().st_size for path in run.dir.glob("checkpoint/*/*")) / 1e6
     assert estimate_mb == pytest.approx(written_mb, rel=0.1)
+
+
+@pytest.mark.parametrize(
+    "method",
+    [
+        *METHODS.values(),
+        "comm_dtype=int8",
+        "comm_dtype=int4",
+        "comm_dtype=int1 island_size=2",
+        "backend=diloco outer_every=2",
+    ],
+)
+def test_predict_knows_the_size_of_a_checkpoint(launcher, method):
+    run = launcher.run(*(f"train.{key}" for key in method.split()), "model.n_embd=128", "train.n_steps=4", n=4, code=0)
+    written_mb = sum(path.stat().st_size for path in run.dir.glob("checkpoint/*/*")) / 1e6
+
+    cfg = load_config(run.dir / "config.toml", [])
+    predicted_mb = checkpoint_bytes(cfg, configured_method(cfg, 1, 4), Cluster(1, 4)) / 1e6
+    assert predicted_mb == pytest.approx(written_mb, rel=0.1)
 
 
 # --- A checkpoint and the best model at the same time ---

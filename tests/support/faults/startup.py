@@ -11,6 +11,7 @@ import functools
 import glob
 import math
 import os
+import re
 import signal
 import sys
 import time
@@ -125,6 +126,23 @@ def stall_checkpoints(*, after_step):
     def fsync(original, fd):
         step = os.readlink(f"/proc/self/fd/{fd}").partition("/checkpoint/step-")[2][:9]
         if step and int(step) > after_step and is_first_attempt():
+            strike()
+            time.sleep(3600)
+        original(fd)
+
+
+def stall_all_but_the_first_state():
+    """Make the first attempt of a SLURM job take its checkpoints for large, and hang in writing a whole one."""
+    strike = arm()
+
+    @after_every_update
+    def count_as_large(_):
+        sys.modules["decent.run.checkpoint.writer"]._MIN_BYTES = 0
+
+    @replacing(os, "fsync")
+    def fsync(original, fd):
+        is_in_whole_checkpoint = re.search(r"/checkpoint/step-\d+/", os.readlink(f"/proc/self/fd/{fd}"))
+        if is_in_whole_checkpoint and is_first_attempt():
             strike()
             time.sleep(3600)
         original(fd)
