@@ -122,7 +122,8 @@ class PlainAccumAdamW(Optimizer):
         if not state:
             state.update(t=0, m=torch.zeros_like(x), v=torch.zeros_like(x), a=torch.zeros_like(x))
         state["t"] += 1
-        t, m, v, a = state["t"], state["m"], state["v"], state["a"]
+        t = state["t"]
+        m, v, a = (state[name] for name in ("m", "v", "a"))
 
         # Every step updates the parameters, with temporary moments that include this gradient.
         k = math.ceil(t / s)  # the number of the window
