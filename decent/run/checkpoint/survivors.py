@@ -91,7 +91,7 @@ def save_one_survivor(
         heard = _parse_notices(notices, others)
         awaits_answers = bool(others - heard.keys() - notices.has_left) and time.monotonic() < roll_call_ends_s
 
-        # The checkpoint of a rank that has left still counts, but its plans do not.
+        # Ranks that have exited count only if they have saved.
         survivors = {rank: s for rank, s in heard.items() if rank not in notices.has_left or s.status is Status.SAVED}
         action = Action.WAIT if awaits_answers else choose_action(world.rank, survivors | {world.rank: local}, weights)
 
@@ -106,8 +106,10 @@ def save_one_survivor(
         tell(Status.WRITING)
         _remove_unfinished(folder, [survivor for rank, survivor in heard.items() if rank in notices.has_died])
         is_saved = _try_to_write(folder / checkpoint_name(step, emergency=True), step, write)
-        has_answered_late = any(survivor.status is Status.SAVED for survivor in heard.values())
-        if is_saved and has_answered_late:
+
+        # Another survivor has saved an older step if this one has answered too late.
+        another_has_saved = any(survivor.status is Status.SAVED for survivor in heard.values())
+        if is_saved and another_has_saved:
             retention.remove_replaced_states(folder, step)
         local = tell(Status.SAVED if is_saved else Status.UNABLE)
     announce(None)

@@ -4,7 +4,7 @@ A file is written again after an error that may pass. On a full disk, the write 
 written. If that fails too, older checkpoints give way one at a time, as retention.py allows.
 
 A whole checkpoint is the rule, but the state of one worker suffices to go on. So a disk's writer saves its own state as
-an emergency checkpoint in these cases, of which the last two are only for gossip on fixed machines:
+an emergency checkpoint in these cases, of which the last two apply only to gossip outside `decent join`:
 
     another disk has failed     whole (fails) | remove it | one state
     this disk is full           whole (fails) | remove it | one state
@@ -31,7 +31,7 @@ from decent.run.weights import best_model
 WRITE_TIMEOUT_S = 3600  # A file system may stall for much longer than a rank may, since training goes on meanwhile.
 _MIN_LOGGED_S = 5  # The log gives the duration of a save that takes longer.
 
-# SLURM kills a job 30 s after its signal. One state goes first only if the whole checkpoint may take that long.
+# SLURM may kill a job 30 s after its signal. One state goes first, unless checkpoints are small or the last was quick.
 _MIN_STATES = 4
 _MIN_BYTES = 10**9
 _QUICK_SAVE_S = 20
@@ -112,7 +112,7 @@ class CheckpointWriter:
 
         error = self._write_whole_or_one_state(save)
 
-        # A state from an earlier start may have taken just the room that the whole checkpoint lacked.
+        # Replacing an earlier start's emergency checkpoint may have freed just the room that was lacking, so try again.
         if error is not None and self._is_fixed_gossip and not self._has_failed:
             has_more_room = any(world.all_gather(save.has_freed_room))
             if has_more_room:
@@ -282,10 +282,10 @@ class CheckpointWriter:
 
         # One node's full disk must not cost the others their progress.
         failed_elsewhere = failed_rank is not None and failed_rank not in world.ranks_on_disk
-        is_sound = failed_elsewhere and attempt.worker_file is not None
+        only_others_failed = failed_elsewhere and attempt.worker_file is not None
         lacks_room_for_all = self._is_fixed_gossip and attempt.disk_is_full and self._n_states_on_disk > 1
 
-        is_needed_here = world.is_writer and (is_sound or lacks_room_for_all)
+        is_needed_here = world.is_writer and (only_others_failed or lacks_room_for_all)
         should_write = self._agree_on_single_states(save, is_needed_here=is_needed_here)
         if should_write and save.single_state is None:
             with log_write_errors(checkpoint_name(save.step, emergency=True)):
