@@ -123,6 +123,27 @@ def test_wide_token_ids_are_detected(tmp_path, bits):
         assert open_tokens(tmp_path / "a.bin", 5).tolist() == tokens.tolist()
 
 
+@pytest.mark.parametrize("bits", [32, 64])
+@pytest.mark.parametrize("last_id", [65535, 65536, -100])
+def test_wide_file_is_refused_by_its_start_and_the_advice_cuts_no_later_id(tmp_path, monkeypatch, bits, last_id):
+    monkeypatch.setattr("data.token_files._MAX_WIDE_IDS", 10_000)
+    path = tmp_path / "a.bin"
+    ids = np.append(np.arange(10_000), last_id).astype(f"<i{bits // 8}")
+    ids.tofile(path)
+
+    with pytest.raises(ValueError, match="convert it with ") as refusal:  # It has not seen the last id.
+        open_tokens(path, 5)
+    _, _, command = str(refusal.value).partition("convert it with ")
+
+    if last_id == 65535:
+        exec(command, {"np": np, "path": path})
+        assert open_tokens(path, 5).tolist() == ids.tolist()
+    else:
+        with pytest.raises(AssertionError):
+            exec(command, {"np": np, "path": path})
+        assert path.read_bytes() == ids.tobytes()
+
+
 @pytest.mark.parametrize(
     "text",
     [

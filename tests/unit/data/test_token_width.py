@@ -24,7 +24,7 @@ def write_dataset(directory, content, n_vocab):
 
 def assert_conversion_works(message, path, ids):
     assert message.startswith(f"{path}: ")
-    exec(re.search(r"np\.fromfile.*tofile\(path\)", message)[0], {"np": np, "path": path})
+    exec(re.search(r"(ids = )?np\.fromfile.*tofile\(path\)", message)[0], {"np": np, "path": path})
 
     dataset = TokenDataset(path.parent, 8, 0)
     assert dataset.tokens["val"].tolist() == ids.tolist()
