@@ -9,6 +9,7 @@ import torch
 
 from config import Config
 from decent import World
+from decent.files import cgroups
 from decent.ranks import cuda_driver
 from decent.run.hardware import device
 
@@ -27,12 +28,12 @@ CUDA = torch.device("cuda", 0)
     ],
 )
 def test_memory_limit_is_that_of_the_own_group_or_one_above(monkeypatch, tmp_path, own_groups, limited_file, expected):
-    monkeypatch.setattr(device, "CGROUP_ROOT", tmp_path)
-    monkeypatch.setattr(device, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(cgroups, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(cgroups, "OWN_CGROUPS", tmp_path / "own")
     (tmp_path / "own").write_text(f"{own_groups}\n")
     (tmp_path / limited_file).parent.mkdir(parents=True, exist_ok=True)
     (tmp_path / limited_file).write_text(f"{2 * GIB}\n")
-    assert device.container_memory_bytes() == expected
+    assert cgroups.container_memory_bytes() == expected
 
 
 @pytest.mark.parametrize(
@@ -83,8 +84,8 @@ def test_threads_follow_the_cpu_quota_unless_they_are_set(
         (tmp_path / name).parent.mkdir(exist_ok=True)
         (tmp_path / name).write_text(f"{text}\n")
     limits = []
-    monkeypatch.setattr(device, "CGROUP_ROOT", tmp_path)
-    monkeypatch.setattr(device, "OWN_CGROUPS", tmp_path / "own")
+    monkeypatch.setattr(cgroups, "CGROUP_ROOT", tmp_path)
+    monkeypatch.setattr(cgroups, "OWN_CGROUPS", tmp_path / "own")
     monkeypatch.setattr(device, "_THREADS_AT_IMPORT", 64)
     monkeypatch.setattr(os, "environ", {"OMP_NUM_THREADS": "64"} if users_setting == "environment" else {})
     monkeypatch.setattr(torch, "get_num_threads", lambda: 32 if users_setting == "code" else 64)
