@@ -121,6 +121,13 @@ def test_variant_that_cannot_run_is_skipped(monkeypatch, capsys):
     assert "pip install" in skipped[-1]
 
 
+def test_only_our_alternating_exp_ring_runs_on_three_nodes(monkeypatch):
+    monkeypatch.setattr(netlab, "find_spec", lambda _: True)
+    arms = "--arms=alternating-exp-ring,decent-dp_alternating-exp-ring"
+    args = netlab.parse_args(["compare", "--nodes=3", "--procs=2", arms])
+    assert list(netlab.configure_arms(args, f"{netlab.QUIET} train.global_batch_size=6")) == ["alternating-exp-ring"]
+
+
 @pytest.mark.parametrize(
     ("option", "message"),
     [
