@@ -1,10 +1,12 @@
 """scripts/export_hf.py: other programs can use the exported model, and no existing file is changed."""
 
 import json
+from unittest.mock import Mock
 
 import pytest
 import torch
 import torch.nn.functional as F
+from safetensors import SafetensorError
 from tokenizers import Tokenizer, processors
 from transformers import AutoConfig, AutoTokenizer, pipeline
 
@@ -187,6 +189,23 @@ def test_empty_directory_is_filled_and_not_replaced(tmp_path, monkeypatch, desti
     assert (tmp_path / "link").is_symlink()
     assert {"config.json", "model.safetensors", "tokenizer.json"} <= {path.name for path in empty.iterdir()}
     assert not list(empty.glob(".*"))
+
+
+def test_weights_are_built_in_memory_only_if_the_disk_refuses_another_write(tmp_path, monkeypatch):
+    save_model(tmp_path / "best_model.pth")
+
+    def export(name, *, failing, error):
+        with monkeypatch.context() as patch:
+            patch.setattr(f"safetensors.torch.{failing}", Mock(side_effect=error))
+            assert export_hf.main([str(tmp_path), str(tmp_path / name)]) == 0
+
+        weights = tmp_path / name / "model.safetensors"
+        assert weights.stat().st_mode == weights.with_name("config.json").stat().st_mode
+        return weights.read_bytes()
+
+    on_disk = export("disk", failing="save", error=MemoryError)
+    on_bucket = export("bucket", failing="save_file", error=SafetensorError("Operation not permitted"))
+    assert on_disk == on_bucket
 
 
 def test_cache_snapshot_is_not_overwritten_through_its_links(tmp_path, refusal):
