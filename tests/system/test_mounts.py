@@ -2,6 +2,7 @@
 
 import json
 import re
+import signal
 import time
 from contextlib import ExitStack, suppress
 
@@ -9,9 +10,10 @@ import pytest
 import torch
 
 from decent import DecentDP
+from decent.run.checkpoint import writer
 from tests.support.buckets import serve_bucket
 from tests.support.checkpoints import steps_saved
-from tests.support.faults.processes import CRASH
+from tests.support.faults.processes import CRASH, send_signal, set_attribute
 from tests.support.faults.speed import slow_forward
 from tests.support.injection import NOTHING, inject
 from tests.support.launcher import EVALUATION, ROOT, Run, timeless, wait_until
@@ -64,6 +66,27 @@ def test_killed_run_on_two_nodes_resumes_on_fresh_mounts(launcher, bucket, cache
     assert timeless(stored) == timeless(launcher.run(*KEYS, n=2, nodes=2))
     assert [int(match[1]) for match in map(EVALUATION.fullmatch, stored.log) if match] == [5, 10, 15, 20, 25, 30]
     assert 30 in steps_saved(stored.log_dir)
+
+
+@pytest.mark.parametrize("cache", CACHES)
+def test_stopped_gossip_run_writes_one_state_first_and_leaves_only_the_whole_checkpoint(launcher, bucket, cache):
+    keys = (*KEYS, "log.eval_interval=100")
+    first = inject(set_attribute, writer, "_MIN_BYTES", 0) + inject(set_attribute, writer, "_MIN_STATES", 2)
+    first += inject(send_signal, signal.SIGUSR1).at_call(15, DecentDP, "mix")
+
+    def stored_files():
+        return sorted(path.name for path in bucket.objects.glob("log/run/checkpoint/*/*"))
+
+    with bucket.mounted("a", *CACHES[cache]) as a, bucket.mounted("b", *CACHES[cache]) as b:
+        run = launcher.run(*keys, n=4, nodes=2, log_dirs=[a / "log", b / "log"], first=first, code=0, timeout_s=200)
+        wait_until(lambda: stored_files() == ["index.json", *(f"worker-0000{rank}.pt" for rank in range(4))])
+
+    assert "Saved one worker's state" in run.stderr[0]
+    assert "ERROR" not in run.stderr[0]
+
+    with bucket.mounted("c") as mount:
+        resumed = launcher.run(*keys, f"log_dir={mount}/log", n=4, nodes=2, code=0, timeout_s=200)
+    assert re.search(r"Resumed from \S+/step-\d+: step", resumed.stderr[0])
 
 
 @pytest.mark.parametrize("cache", CACHES)
