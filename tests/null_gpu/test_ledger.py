@@ -20,7 +20,10 @@ def count_phases(config):
     result = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False)
     assert result.returncode == 0, result.stderr
 
-    header, _, *rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in result.stdout.splitlines()]
+    table, _, summary = result.stdout.partition("\n\n")
+    assert "Micro-batch size: 30\nSizes compiled: 30\n" in summary
+
+    header, _, *rows = [[cell.strip() for cell in line.split("|")[1:-1]] for line in table.splitlines()]
     return {phase: dict(zip(header[1:], map(float, cells), strict=True)) for phase, *cells in rows}
 
 
