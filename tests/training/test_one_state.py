@@ -1,5 +1,6 @@
 """Gossip on a disk that lacks the room or the time for a whole checkpoint: it saves one worker's state."""
 
+import errno
 import math
 import os
 import re
@@ -11,11 +12,12 @@ import torch
 
 from decent.ranks.signals import StopRequest
 from decent.run import start
-from decent.run.checkpoint import storage, writer
+from decent.run.checkpoint import space, storage, writer
+from decent.run.checkpoint.format import checkpoint_name
 from decent.run.reporting.run_log import RunLog
-from tests.support.checkpoints import assert_equal, names_saved, run_in, run_on_disks, saved_states
+from tests.support.checkpoints import assert_equal, names_saved, run_in, run_on_disks, saved_states, steps_saved
 from tests.support.faults.disks import hide_shared_directory, limit_disk_to, refuse_hard_links
-from tests.support.faults.processes import send_signal, set_attribute, wait_for_file
+from tests.support.faults.processes import CRASH, send_signal, set_attribute, wait_for_file
 from tests.support.injection import NOTHING, current_rank, inject, replacing
 
 pytestmark = pytest.mark.fault
@@ -78,6 +80,36 @@ def test_state_of_an_earlier_start_does_not_take_the_room_of_a_whole_checkpoint(
     run_in(tmp_path, launcher, *EVERY_THIRD_STEP, "train.n_steps=3", n=4, first=inject(limit_disk_to, 2), code=1)
     run_in(tmp_path, launcher, *EVERY_THIRD_STEP, "train.n_steps=6", n=4, first=inject(limit_disk_to, 4), code=0)
     assert names_saved(tmp_path) == ["6"]
+
+
+def fill_disk_in_step(step):
+    @replacing(storage, "write_worker")
+    def write_worker(original, folder, *args):
+        if folder.name == checkpoint_name(step):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        return original(folder, *args)
+
+
+@pytest.mark.extended
+def test_whole_checkpoints_return_after_the_disk_was_full_once(launcher, tmp_path):
+    """There is room for two whole checkpoints, but not for the state of step 6 beside them."""
+    first = inject(limit_disk_to, 8) + inject(fill_disk_in_step, 6)
+    run_in(tmp_path, launcher, *EVERY_THIRD_STEP, n=4, first=first, code=0)
+    assert names_saved(tmp_path) == ["9", "12"]
+
+
+def leave_no_room_beside_a_state():
+    @replacing(space, "lacks_room_for_best_model")
+    def lacks_room_for_best_model(_, folder, model_bytes):
+        return any(folder.glob("*/worker-*.pt"))
+
+
+@pytest.mark.extended
+def test_state_that_could_never_be_replaced_does_not_take_the_room_of_the_best_model(launcher, tmp_path):
+    first = inject(limit_disk_to, 1) + inject(leave_no_room_beside_a_state)
+    run = run_in(tmp_path, launcher, *EVERY_THIRD_STEP, n=4, first=first, code=1)
+    assert names_saved(tmp_path) == []
+    assert "no room for best_model.pth" in run.stderr[0]
 
 
 @pytest.mark.extended
@@ -161,6 +193,14 @@ def test_run_that_is_killed_while_it_saves_resumes_at_the_stopped_step(launcher,
 
 
 @pytest.mark.extended
+def test_survivor_takes_over_if_the_writer_of_the_first_state_dies(launcher, tmp_path):
+    die = CRASH.at_call(1, storage, "write_left_index").on_rank(0)
+    run = run_until_stop(launcher, tmp_path, first=die, timeout_s=40)
+    assert run.codes == [137, 1, 1, 1]
+    assert steps_saved(tmp_path) == [STOPS_AT]
+
+
+@pytest.mark.extended
 def test_state_that_a_resume_would_skip_is_no_reason_to_requeue(launcher, tmp_path):
     run_until_stop(launcher, tmp_path, code=0)
 
@@ -233,3 +273,17 @@ def test_nodes_that_mount_one_bucket_write_one_first_state_in_all(launcher, tmp_
     run = run_until_stop(launcher, tmp_path, first=first, nodes=2, code=0)
     assert writes_of(run) == [["20-left"], ["20"], ["20"], ["20"]]
     assert names_saved(tmp_path) == ["20"]
+
+
+def fill_last_disk():
+    hide_shared_directory(0)
+    if current_rank() == 2:
+        limit_disk_to(0)
+
+
+@pytest.mark.extended
+def test_diloco_leaves_a_state_on_each_mount_that_has_room(launcher, tmp_path):
+    disks = [tmp_path / name for name in "abc"]
+    keys = ("train.backend=diloco", "train.outer_every=3", "train.global_batch_size=6")
+    run_on_disks(launcher, disks, *keys, first=inject(fill_last_disk), code=1)
+    assert [names_saved(disk) for disk in disks] == [["12-left"], ["12-left"], []]

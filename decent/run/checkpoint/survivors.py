@@ -104,7 +104,11 @@ def save_one_survivor(
         assert write is not None
         announce(None)
         tell(Status.WRITING)
-        _remove_unfinished(folder, [survivor for rank, survivor in heard.items() if rank in notices.has_died])
+        abandoned_steps = [heard[rank].step for rank in notices.has_died & heard.keys()]
+        if min(world.ranks_on_disk) in notices.has_died:  # That rank may have been saving one state for writer.py.
+            abandoned_steps.append(step)
+        _remove_unfinished(folder, abandoned_steps)
+
         is_saved = _try_to_write(folder / checkpoint_name(step, emergency=True), step, write)
 
         # Another survivor has saved an older step if this one has answered too late.
@@ -161,10 +165,10 @@ def _wait_until_written(path: Path) -> bool:
     return (path / INDEX).exists()
 
 
-def _remove_unfinished(folder: Path, dead: list[Survivor]) -> None:
-    """Remove what ranks have begun to write before they died."""
-    for step, status in dead:
+def _remove_unfinished(folder: Path, steps: list[int]) -> None:
+    """Remove the emergency checkpoints of these steps that ranks have begun to write before they died."""
+    for step in steps:
         path = folder / checkpoint_name(step, emergency=True)
-        if status is Status.WRITING and not (path / INDEX).exists():
+        if not (path / INDEX).exists():
             with suppress(OSError):
                 storage.remove(path)

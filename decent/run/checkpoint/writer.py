@@ -44,6 +44,7 @@ class _Save:
     step: int
     state: WorkerState  # this rank's
     about: Metadata  # the same on all ranks
+    may_be_killed: bool  # It follows a stop request.
     started_s: float
 
     has_single_states: bool = False  # whether any disk has been given one state of this step; the same on all ranks
@@ -72,7 +73,6 @@ class CheckpointWriter:
         self._last_good_is_whole = False
         self._shared_at_start: str | None = None  # the newest checkpoint on all disks, until a save has succeeded
         self._last_save_was_quick = False
-        self._has_failed = False
 
     def open(self, first_step: int, *, starts_from_whole: bool, n_states_on_disk: int, is_fixed_gossip: bool) -> None:
         """Remove what an earlier start has left unfinished, and connect the ranks' writers. A collective."""
@@ -104,7 +104,7 @@ class CheckpointWriter:
 
         # All disks must get the same index, although each rank judges its own loss.
         about = max(world.all_gather(about), key=lambda about: about.get("loss_is_elevated", False))
-        save = _Save(step, state, about, started_s=time.monotonic())
+        save = _Save(step, state, about, may_be_killed=may_be_killed, started_s=time.monotonic())
 
         must_be_whole = self._cfg.keeps_for_good(step) or step >= self._cfg.train.n_steps
         if self._is_fixed_gossip and may_be_killed and not must_be_whole:
@@ -112,8 +112,8 @@ class CheckpointWriter:
 
         error = self._write_whole_or_one_state(save)
 
-        # Replacing an earlier start's emergency checkpoint may have freed just the room that was lacking, so try again.
-        if error is not None and self._is_fixed_gossip and not self._has_failed:
+        # Replacing an older emergency checkpoint may have freed just the room that was lacking, so try again.
+        if error is not None and self._is_fixed_gossip:
             has_more_room = any(world.all_gather(save.has_freed_room))
             if has_more_room:
                 error = self._write_whole_or_one_state(save)
@@ -122,7 +122,6 @@ class CheckpointWriter:
             self._finish(save)
             return None
 
-        self._has_failed = True
         self._last_save_was_quick = False
         logger.error(f"The checkpoint of step {step} was not saved; training continues: {error}")
         if save.single_state is not None:
@@ -269,6 +268,7 @@ class CheckpointWriter:
         if should_write and all_are_finite:
             with suppress(OSError):  # The whole checkpoint reports what is wrong with the disk.
                 self._write_single_state(save)
+                self._adopt_single_state(save)
                 logger.info(
                     f"Saved one worker's state of step {save.step}{_describe_duration(save)}; the others follow, "
                     "unless the job is killed first"
@@ -289,30 +289,49 @@ class CheckpointWriter:
         should_write = self._agree_on_single_states(save, is_needed_here=is_needed_here)
         if should_write and save.single_state is None:
             with log_write_errors(checkpoint_name(save.step, emergency=True)):
-                has_replaced_older = self._write_single_state(save)
+                self._write_single_state(save)
+                if lacks_room_for_all:
+                    self._yield_to_best_model(save)
+                has_replaced_older = self._adopt_single_state(save)
                 save.has_freed_room = has_replaced_older and attempt.disk_is_full
 
     def _agree_on_single_states(self, save: _Save, *, is_needed_here: bool) -> bool:
-        """Return whether this rank writes one state. Of the mounts of one bucket, only one may. A collective."""
+        """Return whether this rank writes one state. A collective."""
         world = self._world
         is_needed = world.all_gather(is_needed_here)
         save.has_single_states |= any(is_needed)
 
+        # Mounts of one bucket would overwrite each other's files, so only the first of them writes.
         may_share_bucket = world.shares_first_bucket or world.may_share_records
-        is_left_to_another = may_share_bucket and any(is_needed[: world.rank])
+        is_left_to_another = self._is_fixed_gossip and may_share_bucket and any(is_needed[: world.rank])
         return is_needed_here and not is_left_to_another
 
-    def _write_single_state(self, save: _Save) -> bool:
-        """Write this rank's state as an emergency checkpoint, and return whether that has replaced an older one."""
+    def _write_single_state(self, save: _Save) -> None:
         try:
             save.single_state = self.write_emergency(save.step, save.state, save.about)
         except OSError:
-            storage.remove(self._folder / checkpoint_name(save.step, emergency=True))
+            self._remove_single_state(save)
             raise
 
+    def _remove_single_state(self, save: _Save) -> None:
+        save.single_state = None
+        storage.remove(self._folder / checkpoint_name(save.step, emergency=True))
+
+    def _yield_to_best_model(self, save: _Save) -> None:
+        """Remove the new state, and raise an OSError, if it leaves room for no later state and no best model."""
+        replaces_older = bool(retention.list_replaced_states(self._folder, save.step, self._cfg.keeps_for_good))
+        if save.may_be_killed or replaces_older:
+            return
+
+        if space.lacks_room_for_best_model(self._folder, space.tensor_bytes(save.state["model"])):
+            self._remove_single_state(save)
+            raise OSError(f"it would leave no room for {best_model.FILE_NAME}")
+
+    def _adopt_single_state(self, save: _Save) -> bool:
+        """Make the new state the run's newest checkpoint, and return whether it has replaced an older state."""
         # A resume skips a state that is barely ahead of a whole checkpoint. Requeuing for it could repeat forever.
         is_skipped = self._last_good_is_whole and save.step <= self._last_good_step + save.about.get("lag_steps", 0)
-        if not is_skipped:
+        if self._is_fixed_gossip and not is_skipped:
             self._world.report_checkpoint()
             self._write_config()
         return retention.remove_replaced_states(self._folder, save.step, self._cfg.keeps_for_good)
