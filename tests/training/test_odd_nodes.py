@@ -1,5 +1,6 @@
 """Which runs of train.py get alternating-exp-ring on an odd number of nodes, and which keep another topology."""
 
+import json
 import re
 import shutil
 
@@ -9,6 +10,7 @@ from decent.ranks.launch import LOCAL_RUN_ID
 from decent.run.checkpoint import manager
 from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
 from tests.support.injection import NOTHING, inject, replacing
+from tests.support.samples import FILES, write_sample_corpus
 
 pytestmark = pytest.mark.extended
 
@@ -69,6 +71,18 @@ def test_resume_keeps_the_topology_and_is_bitwise_identical(launcher, tmp_path, 
     assert topology_of(resumed) == name
     for state, expected in zip(saved_states(resumed), saved_states(uninterrupted), strict=True):
         assert_equal(state["model"], expected["model"])
+
+
+def test_stored_checkpoint_alone_resumes_with_its_topology_to_its_loss(launcher, tmp_path):
+    write_sample_corpus(tmp_path / "data")
+    stored = FILES / "e88ddc56/run"
+    shutil.copytree(stored / "checkpoint", tmp_path / "kept")
+    expected = json.loads((stored / "metrics.jsonl").read_text().splitlines()[-1])
+
+    keys = (f"data_dir={tmp_path}/data", f"checkpoint={tmp_path}/kept", "train.topology=None")
+    run = launcher.run(*keys, config=stored / "config.toml", n=6, code=0)
+    assert topology_of(run) == AER
+    assert run.metrics[-1]["val_loss"] == pytest.approx(expected["val_loss"], rel=1e-4)
 
 
 @pytest.mark.parametrize(("n_first_nodes", "name"), [(2, AER), (1, "exp")])
