@@ -112,6 +112,19 @@ def test_state_that_could_never_be_replaced_does_not_take_the_room_of_the_best_m
     assert "no room for best_model.pth" in run.stderr[0]
 
 
+def leave_room_only_for_the_state_of(rank):
+    limit_disk_to(1 if current_rank() == rank else 0)
+    leave_no_room_beside_a_state()
+
+
+@pytest.mark.extended
+def test_state_that_stands_in_for_another_disk_takes_the_room_of_the_best_model(launcher, tmp_path):
+    disks = [tmp_path / "a", tmp_path / "b"]
+    first = inject(leave_room_only_for_the_state_of, 2).may_not_strike()
+    run_on_disks(launcher, disks, NO_EVALUATIONS, "log.checkpoint_interval=100", n=4, first=first, code=1)
+    assert [names_saved(disk) for disk in disks] == [[], ["12-left"]]
+
+
 @pytest.mark.extended
 def test_each_full_disk_keeps_a_state_of_its_own(launcher, tmp_path):
     disks = [tmp_path / "a", tmp_path / "b"]
@@ -262,7 +275,6 @@ def test_one_state_goes_first_only_after_a_stop_request_that_puts_a_save_at_risk
 
 
 def share_a_mount_per_node():
-
     hide_shared_directory(0)
     start.find_sharers = lambda world, log_dir: tuple(world.node_ranks)
 
@@ -273,6 +285,20 @@ def test_nodes_that_mount_one_bucket_write_one_first_state_in_all(launcher, tmp_
     run = run_until_stop(launcher, tmp_path, first=first, nodes=2, code=0)
     assert writes_of(run) == [["20-left"], ["20"], ["20"], ["20"]]
     assert names_saved(tmp_path) == ["20"]
+
+
+def fill_first_mount():
+    share_a_mount_per_node()
+    if current_rank() < 2:
+        limit_disk_to(0)
+
+
+@pytest.mark.extended
+def test_next_mount_writes_the_state_if_the_first_has_no_room_for_it(launcher, tmp_path):
+    disks = [tmp_path / name for name in "abc"]
+    first = inject(fill_first_mount).may_not_strike()
+    run_on_disks(launcher, disks, NO_EVALUATIONS, "train.global_batch_size=6", n=6, first=first, code=1)
+    assert [names_saved(disk) for disk in disks] == [[], ["12-left"], []]
 
 
 def fill_last_disk():

@@ -282,18 +282,31 @@ class CheckpointWriter:
 
         # One node's full disk must not cost the others their progress.
         failed_elsewhere = failed_rank is not None and failed_rank not in world.ranks_on_disk
-        only_others_failed = failed_elsewhere and attempt.worker_file is not None
+        stands_in = failed_elsewhere and attempt.worker_file is not None
         lacks_room_for_all = self._is_fixed_gossip and attempt.disk_is_full and self._n_states_on_disk > 1
 
-        is_needed_here = world.is_writer and (only_others_failed or lacks_room_for_all)
-        should_write = self._agree_on_single_states(save, is_needed_here=is_needed_here)
-        if should_write and save.single_state is None:
-            with log_write_errors(checkpoint_name(save.step, emergency=True)):
-                self._write_single_state(save)
-                if lacks_room_for_all:
-                    self._yield_to_best_model(save)
-                has_replaced_older = self._adopt_single_state(save)
-                save.has_freed_room = has_replaced_older and attempt.disk_is_full
+        # Mounts of one bucket take turns, because the first of them may have no room for a state.
+        is_needed_here = world.is_writer and (stands_in or lacks_room_for_all)
+        while True:
+            has_turn = self._agree_on_single_states(save, is_needed_here=is_needed_here)
+            if has_turn and save.single_state is None:
+                self._write_substitute(save, stands_in=stands_in)
+            is_needed_here = is_needed_here and stands_in and not has_turn
+
+            any_has_state = any(world.all_gather(save.single_state is not None))
+            any_awaits_turn = any(world.all_gather(is_needed_here))
+            if any_has_state or not any_awaits_turn:
+                return
+
+    def _write_substitute(self, save: _Save, *, stands_in: bool) -> None:
+        """Write one state, or log why not. It stands in for another disk that has failed, or else this one is full."""
+        with log_write_errors(checkpoint_name(save.step, emergency=True)):
+            self._write_single_state(save)
+            if stands_in:
+                self._adopt_single_state(save)
+            else:
+                self._yield_to_best_model(save)
+                save.has_freed_room = self._adopt_single_state(save)
 
     def _agree_on_single_states(self, save: _Save, *, is_needed_here: bool) -> bool:
         """Return whether this rank writes one state. A collective."""
