@@ -291,6 +291,8 @@ class CheckpointWriter:
             has_turn = self._agree_on_single_states(save, is_needed_here=is_needed_here)
             if has_turn and save.single_state is None:
                 self._write_substitute(save, stands_in=stands_in)
+
+            # Each mount gets at most one turn, and waits for it only if its own part of the checkpoint was written.
             is_needed_here = is_needed_here and stands_in and not has_turn
 
             any_has_state = any(world.all_gather(save.single_state is not None))
@@ -299,7 +301,12 @@ class CheckpointWriter:
                 return
 
     def _write_substitute(self, save: _Save, *, stands_in: bool) -> None:
-        """Write one state, or log why not. It stands in for another disk that has failed, or else this one is full."""
+        """Write one worker's state in place of the whole checkpoint, or log why that has failed.
+
+        Args:
+            stands_in: whether the checkpoint failed on another disk. If not, this disk is full, and the state
+                may have to give way to the best model.
+        """
         with log_write_errors(checkpoint_name(save.step, emergency=True)):
             self._write_single_state(save)
             if stands_in:
