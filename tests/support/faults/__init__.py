@@ -2,6 +2,7 @@
 
 processes.py   crashes, signals, errors, and changed settings
 disks.py       full disks, passing errors, and mounted buckets
+reads.py       reads, listings and stats that fail
 losses.py      losses and gradients that are NaN
 speed.py       slow devices, and ranks that keep others waiting
 peers.py       ranks that hang, fall silent, or send false messages

@@ -47,6 +47,11 @@ def test_explosion_removes_no_earlier_checkpoint_and_permanent_ones_stay(kinds, 
     assert [candidate for candidate in reduce(save, recovered, after) if not candidate.is_permanent] == recovered
 
 
+def test_newest_checkpoint_stays_although_it_is_unscheduled_and_its_loss_is_elevated():
+    candidates = [Candidate("old", True), Candidate("scheduled", True), Candidate("new", False, loss_is_elevated=True)]
+    assert select_obsolete(candidates, 1) == ["old"]
+
+
 def test_permanent_emergency_checkpoint_stays_unless_its_step_has_a_complete_one():
     emergency = Candidate("step-1-left", False, is_emergency=True, is_permanent=True)
     newest = Candidate("step-2", True)

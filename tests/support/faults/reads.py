@@ -1,0 +1,93 @@
+"""Reads, listings and stats that fail, under a pathlib that hides their errors as that of Python 3.14 does."""
+
+import builtins
+import errno
+import io
+import os
+import re
+from contextlib import contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from decent.files import reading
+from tests.support.injection import arm
+
+
+@contextmanager
+def failing_reads(should_fail, error_number=errno.EIO):
+    """Make each read of a path in the block fail if should_fail(operation, path) says so. Retries do not pause."""
+    with pytest.MonkeyPatch.context() as patch:
+        _patch_reads(patch, should_fail, error_number)
+        yield
+
+
+def fail_reads(operation, pattern, *, n_times=None, error_number=errno.EIO):
+    """Make "open", "list" or "stat" fail for the paths that match a pattern: the first n_times, or always."""
+    strike = arm()
+    failed = []
+
+    def should_fail(this_operation, path):
+        if this_operation != operation or not re.search(pattern, path) or len(failed) == n_times:
+            return False
+        strike()
+        failed.append(path)
+        return True
+
+    _patch_reads(pytest.MonkeyPatch(), should_fail, error_number)
+
+
+class NthRead:
+    """A should_fail for the n-th read below a directory, counted from 0.
+
+    Attributes:
+        struck: that read, once it has come.
+    """
+
+    def __init__(self, n, directory):
+        self.struck = None
+        self._n_before = n
+        self._directory = str(directory)
+
+    def __call__(self, operation, path):
+        if self.struck or not path.startswith(self._directory):
+            return False
+        if self._n_before == 0:
+            self.struck = (operation, path)
+        self._n_before -= 1
+        return self.struck is not None
+
+
+def _patch_reads(patch, should_fail, error_number):
+    def failing(operation, original):
+        def call(path=".", *args, **options):
+            mode = options.get("mode", args[0] if args else "r")
+            is_read = operation != "open" or "r" in mode
+            if is_read and not isinstance(path, int) and should_fail(operation, os.fsdecode(path)):
+                raise OSError(error_number, os.strerror(error_number), os.fsdecode(path))
+            return original(path, *args, **options)
+
+        return call
+
+    for name, operation in {"stat": "stat", "lstat": "stat", "listdir": "list", "scandir": "list"}.items():
+        patch.setattr(os, name, failing(operation, getattr(os, name)))
+    patch.setattr(io, "open", failing("open", io.open))
+    patch.setattr(builtins, "open", io.open)
+
+    patch.setattr(reading, "RETRY_PAUSES_S", (0, 0, 0))
+    _hide_errors_in_pathlib(patch)
+
+
+def _hide_errors_in_pathlib(patch):
+    original_glob = Path.glob
+
+    def glob(path, *args, **options):
+        with suppress(OSError):
+            os.listdir(path)  # Newer versions keep a reference to the real os.scandir.
+            yield from original_glob(path, *args, **options)
+
+    patch.setattr(Path, "glob", glob)
+    patch.setattr(Path, "exists", lambda path, **_: os.path.exists(path))
+    patch.setattr(Path, "is_dir", lambda path, **_: os.path.isdir(path))
+    patch.setattr(Path, "is_file", lambda path, **_: os.path.isfile(path))
+    patch.setattr(Path, "is_symlink", lambda path: os.path.islink(path))
