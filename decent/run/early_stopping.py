@@ -90,11 +90,17 @@ class LossScaleWatch:
 def require_finite(log: RunLog, loss: float, step: int) -> None:
     """Raise NonFiniteLoss if the loss is NaN or infinite, unless train.stop_on_nan is false."""
     if log.cfg.train.stop_on_nan and not math.isfinite(loss):
-        raise NonFiniteLoss(f"the loss is {loss} at step {step}, {explain_divergence(log, last_step=step - 1)}")
+        advises_resume = log.alarm.advises_resume and not log.alarm.has_announced_nan(step)
+        explanation = explain_divergence(log, last_step=step - 1, advises_resume=advises_resume)
+        raise NonFiniteLoss(f"the loss is {loss} at step {step}, {explanation}")
 
 
-def explain_divergence(log: RunLog, *, last_step: int) -> str:
-    """Return the end of the message with which a diverged run fails. No checkpoint after last_step is sound."""
+def explain_divergence(log: RunLog, *, last_step: int, advises_resume: bool = False) -> str:
+    """Return the end of the message with which a diverged run fails. No checkpoint after last_step is sound.
+
+    Args:
+        advises_resume: whether the first advice is to resume the run unchanged, provided that it has a checkpoint.
+    """
     cfg = log.cfg
 
     # The newest checkpoint may be unfinished. Give up well before the other ranks would take this one for hanging.
@@ -103,12 +109,19 @@ def explain_divergence(log: RunLog, *, last_step: int) -> str:
 
     overrides = [*advice.from_checkpoint(cfg, checkpoint), *advice.with_lower_rate(cfg)]
     command = advice.new_run(log.run_dir, *overrides, suffix="-lower-lr")
-    if checkpoint:
+    if not checkpoint:
         return (
-            "so training stops. Another train.amp may help (docs/runs.md#loss-spikes). "
-            f"To continue from the newest sound checkpoint with a lower learning rate, {command}"
+            "so training stops, and it has no sound checkpoint. A longer warmup or train.amp=false may help. "
+            f"To try a lower learning rate in a new run, {command}"
+        )
+    if advises_resume:
+        return (
+            "so training stops. The loss had not risen, so the hardware may be at fault. "
+            f"First resume this run unchanged: {advice.same_run(log.run_dir)} (on other nodes, if possible). "
+            "If the NaN returns, try another train.amp (docs/runs.md#loss-spikes), or "
+            f"continue from the newest sound checkpoint with a lower learning rate: {command}"
         )
     return (
-        "so training stops, and it has no sound checkpoint. A longer warmup or train.amp=false may help. "
-        f"To try a lower learning rate in a new run, {command}"
+        "so training stops. Another train.amp may help (docs/runs.md#loss-spikes). "
+        f"To continue from the newest sound checkpoint with a lower learning rate, {command}"
     )

@@ -220,7 +220,7 @@ def test_own_loop_raises_and_its_process_exits(launcher, tmp_path, wrapper):
         _, stderr = survivor.communicate(timeout=20)
 
     assert survivor.returncode == 1, stderr
-    assert re.search(r"PeerError: .*lost rank 1 \(process died\)$", stderr), stderr
+    assert re.search(r"PeerError: .*lost rank 1 \(process died\) on node1$", stderr), stderr
 
 
 @pytest.mark.slow

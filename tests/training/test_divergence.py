@@ -6,6 +6,7 @@ import re
 import shlex
 import shutil
 import time
+from dataclasses import replace
 
 import pytest
 from torch.optim.optimizer import register_optimizer_step_post_hook
@@ -25,13 +26,14 @@ from tests.support.samples import FILES, write_sample_corpus
 
 pytestmark = pytest.mark.extended
 
+ADVICE = re.compile(r"run the same command with (.*?)(?: \(on other nodes|$)", re.MULTILINE)
 RISE = "losses have both risen"
 JOINED_DDP = ("train.backend=pytorchddp", "train.fragments=None", "train.comm_dtype=None")
 
 
 def advised_overrides(screen):
     """Return the overrides of each command that a screen advises."""
-    return [shlex.split(overrides) for overrides in re.findall(r"run the same command with (.*)", screen)]
+    return [shlex.split(overrides) for overrides in re.findall(ADVICE, screen)]
 
 
 def resumed_step(screen):
@@ -62,12 +64,12 @@ def scale_weights(factors):
 
 @pytest.mark.parametrize("is_fine_tuning", [False, True])
 @pytest.mark.parametrize(
-    ("factors", "sound_step"),
-    [({27: "nan"}, 25), ({17: 9, 37: "nan"}, 15), ({15: 9, 37: "nan"}, 10)],
+    ("factors", "sound_step", "n_commands"),
+    [({27: "nan"}, 25, 2), ({17: 9, 37: "nan"}, 15, 1), ({15: 9, 37: "nan"}, 10, 1)],
     ids=["sudden", "after an explosion", "with the fatal update in a checkpoint"],
 )
 def test_advice_after_a_nan_continues_from_the_newest_sound_checkpoint(
-    launcher, tmp_path, factors, sound_step, is_fine_tuning
+    launcher, tmp_path, factors, sound_step, n_commands, is_fine_tuning
 ):
     keys = ["train.n_steps=40"]
     if is_fine_tuning:
@@ -75,8 +77,30 @@ def test_advice_after_a_nan_continues_from_the_newest_sound_checkpoint(
     place = tmp_path / "my logs"
     failed = run_in(place, launcher, *keys, first=inject(scale_weights, factors), code=1)
 
+    commands = advised_overrides(failed.stderr[0])
+    assert len(commands) == n_commands
+    assert resumed_step(run_in(place, launcher, *keys, *commands[-1], code=0).stderr[0]) == sound_step
+
+
+@pytest.mark.parametrize("backend", ["decentdp", "pytorchddp"])
+@pytest.mark.parametrize("step", [17, 13], ids=["found in a step", "found by an evaluation"])
+def test_first_advice_after_a_sudden_nan_leads_an_unnamed_run_to_the_clean_result(launcher, tmp_path, backend, step):
+    keys = (f"train.backend={backend}", "train.n_steps=25")
+    nan = inject(spoil_gradients, steps=[step]).on_rank(1)
+    saving = (f"log_dir={tmp_path}", "log.checkpoint_interval=10")
+    failed = launcher.run(*keys, *saving, n=2, first=nan, code=1)
+
+    unchanged, lower_rate = advised_overrides(failed.stderr[0].splitlines()[-1])
+    assert any("lr_schedule.lr=" in override for override in lower_rate)
+    resumed = launcher.run(*keys, *saving, *unchanged, n=2, code=0)
+    assert resumed_step(resumed.stderr[0]) == 10
+    assert replace(resumed, log_dir=tmp_path).losses == launcher.compare_with(*keys, n=2).losses
+
+
+def test_nan_before_the_first_checkpoint_has_nothing_to_resume(launcher):
+    failed = launcher.run(first=inject(scale_weights, {2: "nan"}), code=1)
     [overrides] = advised_overrides(failed.stderr[0])
-    assert resumed_step(run_in(place, launcher, *keys, *overrides, code=0).stderr[0]) == sound_step
+    assert overrides[0].endswith("-lower-lr")
 
 
 def slow_disk():
@@ -93,7 +117,7 @@ def test_advice_waits_for_a_checkpoint_that_is_being_written(launcher):
 def test_branch_that_fails_before_its_first_checkpoint_goes_back_to_its_source(launcher):
     source = launcher.compare_with().dir
     failed = launcher.run(f"checkpoint={source}", "train.n_steps=20", first=inject(scale_weights, {1: "nan"}))
-    [overrides] = advised_overrides(failed.stderr[0])
+    _, overrides = advised_overrides(failed.stderr[0])
     assert f"checkpoint={source}/checkpoint/step-000000012" in overrides
 
 
@@ -261,6 +285,12 @@ def test_slow_rise_is_reported_once_and_all_advice_leads_back(launcher, tmp_path
         branch = run_in(tmp_path, launcher, *PLATEAU, *keys, *overrides, "train.n_steps=130", code=0).stderr[0]
         assert 100 <= resumed_step(branch) <= 120
         assert RISE not in branch
+
+
+def test_nan_after_a_slow_rise_is_not_put_down_to_the_hardware(launcher):
+    failed = launcher.run(*PLATEAU, first=DRIFT + inject(scale_weights, {147: "nan"}), code=1)
+    [overrides] = advised_overrides(failed.stderr[0].splitlines()[-1])
+    assert overrides[0].endswith("-lower-lr")
 
 
 def test_way_back_is_the_last_sound_evaluation_and_not_a_later_checkpoint(launcher):

@@ -1,7 +1,7 @@
 """Advice that a user can type as it stands.
 
 The launcher's command line is unknown here. But a later override replaces an earlier one, so advice names the overrides
-to append. Put these phrases at the end of a line, where no punctuation gets copied with them.
+to append. Put these phrases at the end of a line or before a parenthesis, so that no punctuation gets copied with them.
 """
 
 import shlex

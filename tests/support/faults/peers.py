@@ -49,6 +49,12 @@ def name_hosts():
     socket.gethostname = lambda: f"host{current_rank()}"
 
 
+def name_nodes():
+    """Give the ranks of every simulated node one host name: node0, node1 and so on."""
+    node = current_rank() // int(os.environ["LOCAL_WORLD_SIZE"])
+    socket.gethostname = lambda: f"node{node}"
+
+
 def send_in_place_of(text, replacement):
     """Replace a text in all that this rank sends through its World."""
     strike = arm("found its text")
