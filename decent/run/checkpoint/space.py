@@ -4,13 +4,20 @@ import shutil
 from collections.abc import Iterable
 from contextlib import suppress
 from pathlib import Path
+from typing import NamedTuple
 
 from loguru import logger
 
+from decent.files import reading
 from decent.run import Config
 from decent.run.checkpoint import retention
 from decent.run.checkpoint.storage import list_tensors
 from decent.run.weights import best_model
+
+
+class Sizes(NamedTuple):
+    checkpoint_bytes: int  # of the files that the ranks on one disk write for one checkpoint
+    model_bytes: int
 
 
 def tensor_bytes(tree: object) -> int:
@@ -50,9 +57,9 @@ def warn_unless_room(folder: Path, cfg: Config, first_step: int, *, checkpoint_b
     if n_new == 0:
         return
 
-    with suppress(OSError):  # The first write reports what is wrong with the directory.
+    with suppress(OSError), reading.without_retries():  # The first write reports what is wrong with the directory.
         newest_first = retention.list_replaceable(folder, first_step, cfg.keeps_for_good)[::-1]
-        freed_bytes = _file_bytes(file for path in newest_first[n_earlier:] for file in path.iterdir())
+        freed_bytes = _file_bytes(file for path in newest_first[n_earlier:] for file in reading.list_directory(path))
         needed_bytes = n_new * checkpoint_bytes - freed_bytes
 
         # A new best model is written beside the old one, also after the last checkpoint.
@@ -75,7 +82,7 @@ def warn_unless_room(folder: Path, cfg: Config, first_step: int, *, checkpoint_b
 
 def lacks_room_for_best_model(folder: Path, model_bytes: int) -> bool:
     """Return whether a directory of checkpoints leaves too little of the run's disk to replace the best model."""
-    with suppress(OSError):
+    with suppress(OSError), reading.without_retries():
         return _share_a_disk(folder, folder.parent) and bool(_describe_shortage(folder, model_bytes))
     return False
 
@@ -97,11 +104,11 @@ def _share_a_disk(a: Path, b: Path) -> bool:
 
 def _nearest_existing(path: Path) -> Path:
     path = path.resolve()
-    return next(directory for directory in (path, *path.parents) if directory.exists())
+    return next(directory for directory in (path, *path.parents) if reading.exists(directory))
 
 
 def _file_bytes(paths: Iterable[Path]) -> int:
-    return sum(path.stat().st_size for path in paths if path.is_file())
+    return sum(path.stat().st_size for path in paths if reading.is_file(path))
 
 
 def _format_bytes(n_bytes: int) -> str:

@@ -19,6 +19,7 @@ from typing import NamedTuple
 from loguru import logger
 
 from decent.errors import first_line
+from decent.files import reading
 from decent.files.atomic import make_directory
 from decent.ranks.liveness import Liveness, find_noticeboard
 from decent.ranks.noticeboard import Notices
@@ -105,7 +106,7 @@ def save_one_survivor(
         announce(None)
         tell(Status.WRITING)
         abandoned_steps = [heard[rank].step for rank in notices.has_died & heard.keys()]
-        if min(world.ranks_on_disk) in notices.has_died:  # That rank may have been saving one state for writer.py.
+        if min(world.ranks_on_disk) in notices.has_died:  # That rank may have begun one in writer.py.
             abandoned_steps.append(step)
         _remove_unfinished(folder, abandoned_steps)
 
@@ -159,16 +160,16 @@ def _wait_until_written(path: Path) -> bool:
     """Return whether another rank completes a checkpoint, instead of giving it up or taking too long."""
     announce(f"Waiting for another worker to save {path.name}")
     deadline_s = time.monotonic() + _WRITE_LIMIT_S
-    while storage.is_real_directory(path) and not (path / INDEX).exists() and time.monotonic() < deadline_s:
+    while storage.is_real_directory(path) and not reading.exists(path / INDEX) and time.monotonic() < deadline_s:
         time.sleep(_POLL_INTERVAL_S)
     announce(None)
-    return (path / INDEX).exists()
+    return reading.exists(path / INDEX)
 
 
 def _remove_unfinished(folder: Path, steps: list[int]) -> None:
     """Remove the emergency checkpoints of these steps that ranks have begun to write before they died."""
     for step in steps:
         path = folder / checkpoint_name(step, emergency=True)
-        if not (path / INDEX).exists():
-            with suppress(OSError):
+        with suppress(OSError):
+            if not reading.exists(path / INDEX):
                 storage.remove(path)

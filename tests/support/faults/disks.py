@@ -10,7 +10,7 @@ import resource
 import sys
 
 from decent.run import initial_weights, lock, shared_bucket, start
-from decent.run.checkpoint import storage
+from decent.run.checkpoint import room, storage
 from decent.run.checkpoint.manager import Checkpoints
 from tests.support.faults.processes import raise_error
 from tests.support.injection import arm, inject, replacing
@@ -27,6 +27,7 @@ def fill_disk(*, max_file_bytes):
 def limit_disk_to(n_files):
     """Make a directory of checkpoints hold only so many workers' files. Hard links to one file count once."""
     strike = arm("filled the disk")
+    room.RELEASE_PAUSES_S = ()  # This disk frees a removed file's room at once.
 
     @replacing(storage, "write_worker")
     def write_worker(original, folder, *args):

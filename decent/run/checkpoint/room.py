@@ -1,0 +1,35 @@
+"""How a save gets room on a full disk: older checkpoints give way one at a time, and then it waits for their room."""
+
+import time
+from collections.abc import Callable
+
+RELEASE_PAUSES_S = (2, 8)  # Lustre and ZFS free the room of a removed file only seconds later.
+
+
+class Room:
+    """One save's means of getting room on one disk. Its whole and its emergency checkpoint share the pauses.
+
+    Args:
+        remove_older: removes one older checkpoint, and returns whether any could give way.
+    """
+
+    def __init__(self, remove_older: Callable[[], bool]) -> None:
+        self._remove_older = remove_older
+        self._has_removed = False
+        self._pauses_s = list(RELEASE_PAUSES_S)
+
+    def note_removal(self) -> None:
+        """Record that the save has removed files, whose room is worth waiting for."""
+        self._has_removed = True
+
+    def make(self) -> bool:
+        """Take the next measure after a write has found the disk full. Return False if none is left."""
+        is_removed = self._remove_older()
+        if is_removed:
+            self.note_removal()
+            return True
+
+        if self._has_removed and self._pauses_s:
+            time.sleep(self._pauses_s.pop(0))
+            return True
+        return False
