@@ -1,0 +1,243 @@
+"""Records the ranks' file operations below a root, each of whose directories is a disk, and makes some of them fail.
+
+This stands between Python and the operating system, and knows nothing about checkpoints.
+"""
+
+import builtins
+import errno
+import io
+import os
+import re
+from collections import Counter
+from contextlib import contextmanager
+from typing import NamedTuple
+
+import pytest
+
+from tests.support.crashes.ranks import current_rank
+
+READS = ("read", "stat", "list")
+TAKE_ROOM = ("create", "write", "fsync", "close", "mkdir", "link", "rename")
+DISK_FULL = (errno.ENOSPC, errno.EDQUOT)
+
+
+class Operation(NamedTuple):
+    rank: int
+    kind: str  # or "log", for a line of the log in place of the path
+    path: str  # relative to the root, without the random number of a temporary file
+    number: int = 0  # how many such operations this rank has made before
+    source: str = ""  # of a rename or a link
+    data: bytes = b""
+    has_failed: bool = False
+
+    @property
+    def key(self):
+        """Identifies the operation in another run of the same program."""
+        return self.rank, self.kind, self.path, self.number
+
+    @property
+    def disk(self):
+        return self.path.partition("/")[0]
+
+
+class Fault(NamedTuple):
+    key: tuple  # of the first operation that fails
+    error_number: int
+    lasts: bool = False  # The disk's later writes fail too. If it is full, it can still remove files.
+
+
+class Limits(NamedTuple):
+    """What holds for each disk."""
+
+    quota_bytes: int | None = None
+    has_links: bool = True
+    release_s: float = 0  # A removed file counts toward the quota until the ranks have slept this long.
+    read_only_ranks: tuple[int, ...] = ()
+
+
+def list_faults(operations):
+    """Return the faults that could strike each operation. ENOSPC and EDQUOT take turns."""
+    faults = []
+    for position, operation in enumerate(operations):
+        if operation.kind == "log":
+            continue
+
+        faults.append(Fault(operation.key, errno.EIO))
+        if operation.kind not in READS:
+            faults.append(Fault(operation.key, errno.EIO, lasts=True))
+        if operation.kind in TAKE_ROOM:
+            faults += [Fault(operation.key, DISK_FULL[position % 2], lasts) for lasts in (False, True)]
+    return faults
+
+
+class Recorder:
+    """The journal of one run of the ranks.
+
+    Attributes:
+        operations: in their order.
+        pauses_s: the arguments of sleep().
+    """
+
+    def __init__(self, root, limits, fault=None):
+        self.operations = []
+        self.pauses_s = []
+        self._root = f"{root}/"
+        self._limits = limits
+        self._fault = fault
+        self._counts = Counter()
+        self._broken_disk = None
+        self._paths_by_descriptor = {}
+        self._unreleased = []  # as (disk, bytes, the time of their release)
+        self._is_busy = False
+
+    @contextmanager
+    def recording(self):
+        with pytest.MonkeyPatch.context() as patch:
+            open_file = self._wrap_open(io.open)
+            patch.setattr(builtins, "open", open_file)
+            patch.setattr(io, "open", open_file)
+            patch.setattr(os, "open", self._wrap_os_open(os.open))
+            patch.setattr(os, "fsync", self._fsync)
+
+            kinds = {"listdir": "list", "scandir": "list", "lstat": "stat", "replace": "rename"}
+            for name in ("stat", "mkdir", "rmdir", "unlink", "link", "rename", *kinds):
+                patch.setattr(os, name, self._wrap(getattr(os, name), kinds.get(name, name)))
+            yield
+
+    def log(self, line):
+        self.operations.append(Operation(current_rank(), "log", line))
+
+    def sleep(self, pause_s):
+        self.pauses_s.append(pause_s)
+
+    def perform(self, kind, path, action, **details):
+        """Record an operation, and return action() unless a fault or a limit refuses it."""
+        operation = Operation(current_rank(), kind, path, **details)
+        number = self._counts[operation.key]
+        self._counts[operation.key] += 1
+        operation = operation._replace(number=number)
+
+        self._is_busy = True
+        try:
+            error_number = self._strike(operation) or self._check_limits(operation)
+            if error_number:
+                raise OSError(error_number, os.strerror(error_number), self._root + path)
+            with self._releasing_late(operation):
+                result = action()
+        except OSError:
+            self.operations.append(operation._replace(has_failed=True))
+            raise
+        finally:
+            self._is_busy = False
+
+        self.operations.append(operation)
+        return result
+
+    # --- Errors ---
+
+    def _strike(self, operation):
+        fault = self._fault
+        if fault and operation.key == fault.key:
+            self._broken_disk = operation.disk if fault.lasts else None
+            return fault.error_number
+
+        is_write_to_broken_disk = operation.disk == self._broken_disk and operation.kind not in READS
+        if is_write_to_broken_disk and (fault.error_number not in DISK_FULL or operation.kind in TAKE_ROOM):
+            return fault.error_number
+        return None
+
+    def _check_limits(self, operation):
+        limits = self._limits
+        if operation.rank in limits.read_only_ranks and operation.kind not in READS:
+            return errno.EROFS
+        if operation.kind == "link" and not limits.has_links:
+            return errno.EPERM
+
+        has_quota = operation.kind == "write" and limits.quota_bytes is not None
+        if has_quota and self._count_bytes(operation.disk) + len(operation.data) > limits.quota_bytes:
+            return errno.EDQUOT
+        return None
+
+    def _count_bytes(self, disk):
+        """Return what counts toward a disk's quota. Hard links to one file count once."""
+        paths = (f"{directory}/{name}" for directory, _, names in os.walk(self._root + disk) for name in names)
+        sizes = {status.st_ino: status.st_size for status in map(os.stat, paths)}
+        now_s = sum(self.pauses_s)
+        unreleased = (n_bytes for other, n_bytes, until_s in self._unreleased if other == disk and now_s < until_s)
+        return sum(sizes.values()) + sum(unreleased)
+
+    @contextmanager
+    def _releasing_late(self, operation):
+        if operation.kind != "unlink" or not self._limits.release_s:
+            yield
+            return
+
+        bytes_before = self._count_bytes(operation.disk)
+        yield
+        freed_bytes = bytes_before - self._count_bytes(operation.disk)
+        self._unreleased.append((operation.disk, freed_bytes, sum(self.pauses_s) + self._limits.release_s))
+
+    # --- Python's functions ---
+
+    def _find_path(self, path):
+        """Return the name under which a path is recorded, or None if it is not."""
+        if self._is_busy or current_rank() is None or not str(path).startswith(self._root):
+            return None
+        return re.sub(r"\.\d+\.tmp$", ".tmp", str(path).removeprefix(self._root))
+
+    def _wrap(self, original, kind):
+        def call(*args, **options):
+            has_source = kind in ("link", "rename")
+            path = self._find_path(args[has_source]) if args else None
+            if path is None:
+                return original(*args, **options)
+
+            source = self._find_path(args[0]) if has_source else ""
+            return self.perform(kind, path, lambda: original(*args, **options), source=source)
+
+        return call
+
+    def _wrap_open(self, original):
+        read = self._wrap(original, "read")
+
+        def open_file(name, mode="r", *args, **options):
+            path = self._find_path(name)
+            if path is None or mode in ("r", "rb"):
+                return read(name, mode, *args, **options)
+
+            assert mode == "wb", f"states.py has no model of the mode {mode}"
+            file = self.perform("create", path, lambda: _RecordedFile(name, path, self))
+            self._paths_by_descriptor[file.fileno()] = path
+            return io.BufferedWriter(file, 2**16)
+
+        return open_file
+
+    def _wrap_os_open(self, original):
+        read = self._wrap(original, "read")
+
+        def open_descriptor(name, flags, *args, **options):
+            path = self._find_path(name)
+            assert path is None or flags == os.O_RDONLY, f"states.py has no model of the flags {flags}"
+            descriptor = read(name, flags, *args, **options)
+            self._paths_by_descriptor[descriptor] = path
+            return descriptor
+
+        return open_descriptor
+
+    def _fsync(self, descriptor):
+        self.perform("fsync", self._paths_by_descriptor[descriptor], lambda: None)  # Only states.py needs it.
+
+
+class _RecordedFile(io.FileIO):
+    def __init__(self, name, path, recorder):
+        super().__init__(name, "wb")
+        self._path = path
+        self._recorder = recorder
+
+    def write(self, data):
+        return self._recorder.perform("write", self._path, lambda: io.FileIO.write(self, data), data=bytes(data))
+
+    def close(self):
+        if not self.closed:
+            super().close()  # As on NFS, a failed close() still releases the descriptor.
+            self._recorder.perform("close", self._path, lambda: None)
