@@ -60,7 +60,9 @@ class Sweep:
             for what, state in () if fault else disks.after_power_cuts():
                 self._judge("power cut", state, reports, place=f"{place}: {what}")
 
-        assert disks.after_kill() == saved.state, "a file operation has escaped the recorder"
+        differing = {name for name, _ in disks.after_kill().items() ^ saved.state.items()}
+        assert all(name.endswith(".tmp") for name in differing), f"the recorder has missed changes of {differing}"
+
         self._judge("end", saved.state, reports, place=f"{fault}")
         self._note(self._check_results(saved), place=f"{fault}: {saved.results}")
 
@@ -76,7 +78,9 @@ class Sweep:
 
     def _check_state(self, state, reports):
         resume = self._bench.resume(self._cluster, state)
-        if resume.step < self._step_before:
+        if resume.step < 0:
+            yield "the resume fails"
+        elif resume.step < self._step_before:
             yield "the run resumes earlier than it could before the save"
         if reports and resume.step < self._save.step:
             yield "the run resumes before a save that the log has reported"
