@@ -4,6 +4,8 @@ Between two rounds, it finds out who has spoiled the last one (faults.py), and w
 """
 
 import math
+import socket
+import sys
 import time
 from contextlib import suppress
 
@@ -30,6 +32,7 @@ _TAKEOVER_ADVICE = (
 class LeaderRounds(Rounds):
     _unwell_in_round = 0  # the number of the last round in which this machine was named as unwell
     _last_pace: object = None
+    _port_holder: socket.socket | None = None  # keeps the current round's port bound
 
     def hold_up(self, cause: str) -> None:
         """Keep the members waiting while this machine has no workers, and tell them why. Call it every second."""
@@ -40,6 +43,10 @@ class LeaderRounds(Rounds):
         self._machine.attempt.report_activity(cause)
         self._machine.quarantine.excuse_standstill()
         self._look()
+
+    def stop(self, *, has_left: bool) -> None:
+        super().stop(has_left=has_left)
+        self._release_port()
 
     def _enter_next_round(self) -> None:
         """Wait for the members and for the machines that the lobby has admitted, and begin a round with all who ask."""
@@ -79,13 +86,34 @@ class LeaderRounds(Rounds):
                 number=ended.number + 1,
                 ids=[self._id, *ids],
                 n_workers=n_workers,
-                port=get_free_port(),
+                port=self._reserve_port(),
                 notices=notices,
             )
         )
         self._machine.members[:] = self._sightings_of_members()[1:]
         for member in self._machine.members:
             member.lost_s = -math.inf
+
+    def _reserve_port(self) -> int:
+        """Return a port for the store of the next round's workers, which take seconds to start.
+
+        Linux gives a bound port to no other socket by chance. With SO_REUSEADDR on both, it still lets rank 0 listen
+        there. Other systems need not allow that, so their port stays free in the meantime.
+        """
+        if sys.platform != "linux":
+            return get_free_port()
+
+        holder = socket.socket()
+        holder.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        holder.bind(("", 0))  # It never listens, so it accepts nothing on any interface.
+
+        self._release_port()
+        self._port_holder = holder
+        return holder.getsockname()[1]
+
+    def _release_port(self) -> None:
+        if self._port_holder is not None:
+            self._port_holder.close()
 
     def _poll_for_restart(self) -> bool:
         self._polled_s = time.monotonic()

@@ -1,8 +1,10 @@
 """decent/join/rendezvous.py and leader.py. Machines are threads here; tests/system/test_join.py uses real ones."""
 
 import itertools
+import socket
 import time
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from datetime import timedelta
 
 import pytest
@@ -93,6 +95,25 @@ def three_in_a_round(group):
     assert group.begin_round("a", "b") == [(0, 3), (1, 3), (2, 3)]
     assert [machine.num_nodes_waiting() for machine in machines] == [0, 0, 0]
     return machines
+
+
+def is_free(port):
+    with socket.socket() as other, suppress(OSError):
+        other.bind(("127.0.0.1", port))
+        return True
+    return False
+
+
+@pytest.mark.linux
+def test_port_of_a_round_is_kept_for_the_workers_store_until_the_round_ends(group):
+    first = group.add("first")
+    port = first.next_rendezvous().bootstrap_store_info.master_port
+    assert not is_free(port)
+
+    next_port = first.next_rendezvous().bootstrap_store_info.master_port
+    assert is_free(port)
+    assert not is_free(next_port)
+    host_store("127.0.0.1", next_port, timedelta(seconds=30)).set("key", "value")
 
 
 def test_leave_and_entry_wait_for_no_timer_and_no_clock(group, monkeypatch):
