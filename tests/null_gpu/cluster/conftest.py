@@ -7,7 +7,8 @@ launches.py    runs train.py there; start reading here
 streams.cpp    streams and events, in front of ../driver.cpp
 nccl.cpp       communicators, collectives and messages
 values.py      computes each kernel on the CPU
-traces.py      finds calls that do not match, deadlocks, and races between streams
+faults.py      makes that NCCL fail, or choose other algorithms
+traces.py      finds calls that do not match, deadlocks, races between streams, and waits that nothing can interrupt
 """
 
 import pytest

@@ -1,5 +1,6 @@
 """Runs a shipped configuration, scaled down, on nodes with null GPUs or on their CPUs."""
 
+import ctypes
 import functools
 import shutil
 from typing import NamedTuple
@@ -81,7 +82,7 @@ def launch(
     if is_sound:
         assert run.codes == (codes or [0] * n), "\n".join(run.stderr)
         assert len(traces) == (n if gpus else 0)
-        faults = find_faults(traces, is_cut_short=any(run.codes))
+        faults = find_faults(traces, is_cut_short=any(run.codes), may_block=train_py != TRAIN_PY)
         assert not faults, "\n".join(faults)
     return Launch(run, traces)
 
@@ -115,9 +116,21 @@ def set_up_worker(n_gpus):
     # Like GPT-2, the small model then has several chunks and buckets.
     exchange.MIN_CHUNK_NUMEL["nccl"] = 4096
     allreduce_dp.BUCKET_MB["nccl"] = 0.03
-    allreduce_dp.WARMUP_NUMEL["nccl"] = 16
+    allreduce_dp.WARMUP_NUMEL["nccl"] = int(0.03 * 2**18)
 
     waiting.GPU_POLL_INTERVAL_S = 3e-3  # The workers outnumber the cores.
     torch.backends.cuda.enable_flash_sdp(False)  # This switch applies to the CPU too, so both compute alike.
     if n_gpus:
         values.install()
+        _mark_interruptible_threads()
+
+
+def _mark_interruptible_threads():
+    """Tell nccl.cpp which threads are those of run_interruptibly()."""
+    fulfill = waiting.fulfill
+
+    def mark_and_fulfill(*args):
+        ctypes.CDLL(None).null_gpu_mark_interruptible()
+        fulfill(*args)
+
+    waiting.fulfill = mark_and_fulfill

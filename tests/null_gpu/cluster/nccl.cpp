@@ -2,6 +2,9 @@
 //
 // A group of calls is one task on its stream. That posts the inputs, waits for those of its peers, and then writes the
 // outputs. As over NVLink, a task whose peer has died waits forever, unless its communicator is aborted.
+//
+// Like NCCL, it connects a ring, a tree or a peer at the first use, and blocks the host until the partners do so too.
+// A test can make a call fail on one rank.
 
 #include <unistd.h>
 
@@ -22,7 +25,7 @@ using std::string, std::to_string, std::vector;
 namespace {
 
 // The values are those of nccl.h.
-enum Result { SUCCESS = 0, INVALID_USAGE = 5, REMOTE_ERROR = 6 };
+enum Result : int { SUCCESS = 0, INVALID_USAGE = 5, REMOTE_ERROR = 6 };
 enum Reduction { SUM = 0, MAX = 2, MIN = 3 };
 enum Type { INT8, UINT8, INT32, UINT32, INT64, UINT64, FLOAT16, FLOAT32, FLOAT64, BFLOAT16 };
 constexpr size_t TYPE_BYTES[] = {1, 1, 4, 4, 8, 8, 2, 4, 8, 2};
@@ -35,6 +38,8 @@ struct Communicator {
     string name;
     int rank;
     int size;
+    bool spans_nodes;
+    std::set<std::pair<string, int>> connected;  // the name and the seat of each open Connection
     std::map<string, int> n_calls;  // by lane: the collectives, the splits, or the messages from one rank to another
     std::atomic<int> n_pending = 0;
     std::atomic<bool> is_aborted = false;
@@ -57,6 +62,7 @@ struct Call {
 
     // The ranks that take part have seats. Those of a message are 0 for the sender, and 1 for the receiver.
     bool is_message() const { return kind == "send" || kind == "receive"; }
+    bool is_all_reduce() const { return kind == "reduce" && peer < 0; }
     int n_seats() const { return is_message() ? 2 : communicator->size; }
     int seat() const { return is_message() ? kind == "receive" : communicator->rank; }
 
@@ -66,6 +72,22 @@ struct Call {
 
 thread_local int group_depth = 0;
 thread_local vector<Call> grouped_calls;
+thread_local bool is_interruptible = false;  // whether the program can go on while this thread is blocked
+
+// Between nodes, an all-reduce of this many bytes uses a tree. These are NCCL 2.30.7's limits on the paper's nodes.
+size_t min_tree_bytes = 0;
+size_t max_tree_bytes = 32767;
+
+// --- Failures ---
+
+std::atomic<Result> next_result = SUCCESS;   // of the next call that creates a communicator or launches a group
+std::atomic<Result> async_result = SUCCESS;  // After such an error, this rank's tasks never end.
+std::atomic<const char*> last_error = "";
+
+Result fail(Result result, const char* reason) {
+    last_error = reason;
+    return result;
+}
 
 // --- The wire: one file for each call and seat ---
 
@@ -105,17 +127,76 @@ vector<string> meet(const string& key, int rank, int size, const string& value) 
 
 // Like NCCL, this refuses two ranks on one GPU.
 Result create(Communicator** communicator, const string& name, int rank, int size) {
+    if (Result result = next_result.exchange(SUCCESS)) return result;
+
     int device;
     cudaGetDevice(&device);
     cudaDeviceProp properties;
     cudaGetDeviceProperties(&properties, device);
 
-    string gpu = getenv("NCCL_HOSTID") + (":" + to_string(properties.uuid.bytes[0]));
-    vector<string> gpus = meet(name + ":create", rank, size, gpu);
-    if (std::set(gpus.begin(), gpus.end()).size() < gpus.size()) return INVALID_USAGE;
+    string node = getenv("NCCL_HOSTID") + string(":");
+    vector<string> gpus = meet(name + ":create", rank, size, node + to_string(properties.uuid.bytes[0]));
+    if (std::set(gpus.begin(), gpus.end()).size() < gpus.size()) return fail(INVALID_USAGE, "two ranks share a GPU");
 
-    *communicator = new Communicator{name, rank, size};
+    bool spans_nodes = std::ranges::any_of(gpus, [&](const string& gpu) { return !gpu.starts_with(node); });
+    *communicator = new Communicator{name, rank, size, spans_nodes};
     return SUCCESS;
+}
+
+// --- Connections ---
+
+struct Connection {
+    string name;  // "ring", "tree", or the lane of a message
+    int n_seats;
+    int seat;
+};
+
+string name_lane(int sender, int receiver) { return to_string(sender) + ">" + to_string(receiver); }
+
+Connection connect_to(int peer, int rank) { return {name_lane(rank, peer), 2, 0}; }
+Connection connect_from(int peer, int rank) { return {name_lane(peer, rank), 2, 1}; }
+
+vector<Connection> list_connections(const Call& call) {
+    int rank = call.communicator->rank;
+    int size = call.communicator->size;
+
+    if (size == 1) return {};
+    if (call.kind == "send") return {connect_to(call.peer, rank)};
+    if (call.kind == "receive") return {connect_from(call.peer, rank)};
+
+    if (call.kind == "all_to_all") {
+        vector<Connection> connections;
+        for (int peer = 0; peer < size; peer++) {
+            if (peer != rank) connections.insert(connections.end(), {connect_to(peer, rank), connect_from(peer, rank)});
+        }
+        return connections;
+    }
+
+    bool suits_tree = min_tree_bytes <= call.input_bytes() && call.input_bytes() <= max_tree_bytes;
+    bool uses_tree = call.is_all_reduce() && call.communicator->spans_nodes && suits_tree;
+    return {{uses_tree ? "tree" : "ring", size, rank}};
+}
+
+// Opens all connections that a group of calls is the first to use, and blocks the host until the partners have too.
+void connect(const vector<Call>& calls) {
+    Communicator* communicator = calls[0].communicator;
+
+    std::map<string, int> n_seats_by_key;
+    for (const Call& call : calls) {
+        for (auto& [name, n_seats, seat] : list_connections(call)) {
+            bool is_new = communicator->connected.emplace(name, seat).second;
+            if (!is_new) continue;
+
+            string key = communicator->name + ":connect:" + name;
+            trace("connect " + name + (is_interruptible ? " interruptible" : " blocking"));
+            post(key, seat, "");
+            n_seats_by_key[key] = n_seats;
+        }
+    }
+
+    for (auto& [key, n_seats] : n_seats_by_key) {
+        block([&] { return communicator->is_aborted || have_all_posted(key, n_seats); });
+    }
 }
 
 // --- Calls ---
@@ -188,6 +269,7 @@ void launch(vector<Call> calls) {
     communicator->n_pending++;
     enqueue(stream, [=, has_posted = false]() mutable {
         if (!communicator->is_aborted) {
+            if (async_result) return false;
             if (!std::exchange(has_posted, true)) {
                 for (auto& call : calls) post(call.key, call.seat(), string((char*)call.input, call.input_bytes()));
             }
@@ -202,17 +284,20 @@ void launch(vector<Call> calls) {
 }
 
 Result launch_unless_in_group() {
-    if (!group_depth && !grouped_calls.empty()) launch(std::exchange(grouped_calls, {}));
+    if (group_depth || grouped_calls.empty()) return SUCCESS;
+
+    vector<Call> calls = std::exchange(grouped_calls, {});
+    if (Result result = next_result.exchange(SUCCESS)) return result;
+
+    connect(calls);
+    launch(calls);
     return SUCCESS;
 }
 
 Result add(Call call) {
-    string rank = to_string(call.communicator->rank);
-    string peer = to_string(call.peer);
-
     string lane = "all";
-    if (call.kind == "send") lane = rank + ">" + peer;
-    if (call.kind == "receive") lane = peer + ">" + rank;
+    if (call.kind == "send") lane = name_lane(call.communicator->rank, call.peer);
+    if (call.kind == "receive") lane = name_lane(call.peer, call.communicator->rank);
 
     call.key = call.communicator->next_key(lane);
     grouped_calls.push_back(call);
@@ -222,6 +307,22 @@ Result add(Call call) {
 }  // namespace
 
 extern "C" {
+
+// --- For tests ---
+
+void null_gpu_mark_interruptible() { is_interruptible = true; }
+
+void null_gpu_use_tree_for(size_t min_bytes, size_t max_bytes) {
+    min_tree_bytes = min_bytes;
+    max_tree_bytes = max_bytes;
+}
+
+// Makes this rank's next call return an error, or else its work stop with one, as when a thread of NCCL fails.
+void null_gpu_fail_nccl(Result result, const char* reason, bool is_async) {
+    (is_async ? async_result : next_result) = fail(result, strdup(reason));
+}
+
+// --- NCCL's functions ---
 
 Result ncclGetUniqueId(UniqueId* id) {
     static std::atomic<int> n_ids = 0;
@@ -282,11 +383,11 @@ Result ncclCommUserRank(Communicator* communicator, int* rank) {
 
 // A test breaks the network by creating this file.
 Result ncclCommGetAsyncError(Communicator*, Result* error) {
-    *error = access(shared_path("network-is-broken").c_str(), F_OK) ? SUCCESS : REMOTE_ERROR;
+    *error = access(shared_path("network-is-broken").c_str(), F_OK) ? async_result.load() : REMOTE_ERROR;
     return SUCCESS;
 }
 
-const char* ncclGetLastError(Communicator*) { return "two ranks have the same GPU"; }
+const char* ncclGetLastError(Communicator*) { return last_error; }
 
 Result ncclGroupStart() {
     group_depth++;
