@@ -110,6 +110,24 @@ def test_gradients_and_parameters_stay_bitwise_identical():
         torch.testing.assert_close(train_with_many_habits(model), expected, rtol=0, atol=0)
 
 
+def second_derivative(model):
+    torch.manual_seed(0)
+    with model.no_sync():
+        model().backward(create_graph=True)
+
+    parameters = [p for p in model.parameters() if p.requires_grad]
+    return torch.autograd.grad(sum(p.grad.sum() for p in parameters), parameters)
+
+
+@in_workers(2)
+def test_local_pass_may_keep_its_graph():
+    expected = second_derivative(AllReduceDP(Net(), CPU))
+
+    model = AllReduceDP(Net(), CPU)
+    model.accumulate_in_buckets()
+    torch.testing.assert_close(second_derivative(model), expected, rtol=0, atol=0)
+
+
 @in_workers(2)
 def test_idle_parameter_gets_no_gradient_with_find_unused_parameters():
     model = AllReduceDP(Net(), CPU, find_unused_parameters=True)

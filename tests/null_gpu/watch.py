@@ -131,7 +131,7 @@ def supply_values():
     # DDP sends the layout of its buckets through the GPU whenever it builds them.
     with_copies = patch.dict(os.environ, NULL_GPU_COPIES="1")
     AllReduceDP.__init__ = with_copies(AllReduceDP.__init__)
-    AllReduceDP.accumulate_in_buckets = with_copies(AllReduceDP.accumulate_in_buckets)
+    AllReduceDP.find_buckets = with_copies(AllReduceDP.find_buckets)
 
     # An evaluation reads a loss of 0 over 0 tokens. Make that 1 over 1, so that there is a best model to save.
     total_loss = model.total_loss
