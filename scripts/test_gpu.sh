@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
 # Runs the tests that need at least one GPU, and prints a short report to paste into a bug report. That takes an
-# estimated 20 minutes. Exits with code 2 if there is no GPU. Arguments go to pytest.
+# estimated 20 minutes. Exits with code 2 if there is no GPU. Arguments go to pytest. One test downloads GPT-2's
+# weights, and a text unless SHAKESPEARE_TXT names a copy. Without them, the report says so.
 #   bash scripts/test_gpu.sh
 #   bash scripts/test_gpu.sh -k "itself or simulation"
 set -euo pipefail

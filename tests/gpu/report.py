@@ -25,6 +25,7 @@ GPT2_KEYS = (
     "log.wandb_log=false",
 )
 GPT2_RESULT = "gpt2"  # the property in which its test records describe_gpt2()
+LLMC_RESULT = "llmc"  # the property with the differences from llm.c's losses, or the reason why there are none
 
 
 def describe_gpt2(step_ms, peak_bytes):
@@ -56,6 +57,7 @@ def format_report(stats):
         f"Software: {_describe_software()}",
         f"GPUs:     {_describe_gpus()}",
         f"GPT-2:    {properties.get(GPT2_RESULT, 'not measured')}",
+        f"llm.c:    {properties.get(LLMC_RESULT, 'not measured')}",
         f"Tests:    {counts or 'none'} in {minutes:.1f} minutes",
     ]
 

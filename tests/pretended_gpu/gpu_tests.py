@@ -2,7 +2,8 @@
 
     python -m tests.pretended_gpu.gpu_tests [pytest's arguments]
 
-gloo stands in for NCCL, and torch.compile captures and splits the graphs, but generates no kernels. GPT-2 is shrunk.
+gloo stands in for NCCL, and torch.compile captures and splits the graphs, but generates no kernels. GPT-2 is shrunk,
+except in llm.c's ten steps.
 """
 
 import re
