@@ -39,7 +39,7 @@ def test_page_shows_the_stored_results(monkeypatch, tmp_path, capsys):
 
 def test_readme_quotes_the_speedups_over_ddp_with_one_process_per_node():
     stored = paper_speed.read_results(ROOT / "docs/results/paper-speed.json")
-    readme = (ROOT / "README.md").read_text(encoding="utf-8")
+    readme, _ = (ROOT / "README.md").read_text(encoding="utf-8").split("## For your own work")
 
     def results_of(setup):
         return stored[paper_speed.netlab_command(setup, compute_ms=1800, n_rounds=3)]
