@@ -5,8 +5,6 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from decent.files.cpu_quota import read_cpu_quota
-
 CGROUP_ROOT = Path("/sys/fs/cgroup")
 OWN_CGROUPS = Path("/proc/self/cgroup")
 
@@ -32,7 +30,22 @@ def container_cores() -> float:
     """Return the lowest CPU quota of this process's control groups, in cores, or infinity."""
     cgroups = [CGROUP_ROOT / directory for directory in _list_own_cgroups("")]  # version 2
     cgroups += [CGROUP_ROOT / "cpu" / directory for directory in _list_own_cgroups("cpu")]
-    return min(map(read_cpu_quota, cgroups))
+    return min(map(_read_cpu_quota, cgroups))
+
+
+def _read_cpu_quota(cgroup: Path) -> float:
+    """Return how many cores' worth of time the directory of a control group allows, or infinity."""
+    version_2_files = ["cpu.max"]
+    version_1_files = ["cpu.cfs_quota_us", "cpu.cfs_period_us"]
+
+    for names in (version_2_files, version_1_files):
+        # An unlimited quota is "max" in version 2, which raises the ValueError, and -1 in version 1.
+        with suppress(OSError, ValueError):
+            text = " ".join((cgroup / name).read_text() for name in names)
+            quota, period = map(int, text.split())
+            if quota > 0:
+                return quota / period
+    return math.inf
 
 
 def _list_own_cgroups(controller: str) -> list[Path]:
