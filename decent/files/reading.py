@@ -24,7 +24,7 @@ RETRY_PAUSES_S = (0.2, 1, 5)
 
 # These errors are answers about the path, which a second attempt would only repeat.
 _ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
-_REFUSED = (errno.EACCES, errno.EPERM, errno.EISDIR, errno.ENAMETOOLONG, errno.EINVAL)
+_FINAL_ERRORS = (*_ABSENT, errno.EACCES, errno.EPERM, errno.EISDIR, errno.ENAMETOOLONG, errno.EINVAL)
 
 _may_retry = ContextVar("may_retry", default=True)
 
@@ -38,7 +38,7 @@ def read_with_retries(path: Path, read: Callable[[Path], T]) -> T:
         except OSError as error:
             if error.errno and not error.filename:  # Only opening a file names it, and reading it does not.
                 error.filename = str(path)
-            if error.errno in (*_ABSENT, *_REFUSED) or not pauses_s:
+            if error.errno in _FINAL_ERRORS or not pauses_s:
                 raise
         time.sleep(pauses_s.pop(0))
 
@@ -57,6 +57,13 @@ def read_bytes(path: Path) -> bytes:
     return read_with_retries(path, Path.read_bytes)
 
 
+def read_if_accessible(path: Path) -> bytes | None:
+    """Return the contents of a file that one can do without, or None if it is missing, or not for this user to read."""
+    with _suppress_errno(_FINAL_ERRORS):
+        return read_bytes(path)
+    return None
+
+
 def read_sha256(path: Path) -> str:
     return read_with_retries(path, _hash_file)
 
@@ -70,25 +77,35 @@ def load_with_retries(path: Path, load: Callable[[Path], T]) -> T:
     def load_or_find_cause(path: Path) -> T:
         with suppress(Exception):
             return load(path)
+
         _hash_file(path)
-        return load(path)
+        try:
+            return load(path)
+        except OSError as error:
+            if error.errno == errno.EINVAL:  # torch.load seeks to a negative offset in a truncated file.
+                raise ValueError("the file is truncated") from None
+            raise
 
     return read_with_retries(path, load_or_find_cause)
 
 
 def list_directory(directory: Path, pattern: str = "*") -> list[Path]:
     """Return the sorted entries whose names match a glob pattern. A directory that does not exist has none."""
-    try:
+    names = []
+    with _suppress_errno(_ABSENT):
         names = read_with_retries(directory, os.listdir)
-    except OSError as error:
-        if error.errno in _ABSENT:
-            return []
-        raise
     return [directory / name for name in sorted(names) if fnmatchcase(name, pattern)]
 
 
 def exists(path: Path, *, follow_symlinks: bool = True) -> bool:
     return _read_mode(path, follow_symlinks=follow_symlinks) is not None
+
+
+def is_accessible(path: Path, *, follow_symlinks: bool = True) -> bool:
+    """Return whether a path exists, in a directory that this user may enter."""
+    with _suppress_errno(_FINAL_ERRORS):
+        return exists(path, follow_symlinks=follow_symlinks)
+    return False
 
 
 def is_file(path: Path, *, follow_symlinks: bool = True) -> bool:
@@ -110,9 +127,15 @@ def _hash_file(path: Path) -> str:
 
 def _read_mode(path: Path, *, follow_symlinks: bool) -> int | None:
     """Return the type and the permissions of a file, or None if the file system says that there is no such file."""
-    try:
+    with _suppress_errno(_ABSENT):
         return read_with_retries(path, partial(os.stat, follow_symlinks=follow_symlinks)).st_mode
+    return None
+
+
+@contextmanager
+def _suppress_errno(numbers: tuple[int, ...]) -> Generator[None]:
+    try:
+        yield
     except OSError as error:
-        if error.errno in _ABSENT:
-            return None
-        raise
+        if error.errno not in numbers:
+            raise

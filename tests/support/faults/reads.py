@@ -5,13 +5,18 @@ import errno
 import io
 import os
 import re
+import traceback
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
-from decent.files import reading
+from decent.files import atomic, reading
 from tests.support.injection import arm
+
+N_ATTEMPTS = 10  # of a read or a write here. One attempt may consist of several reads, each of which may fail.
+
+_OPERATIONS = {"open": "open", "stat": "stat", "lstat": "stat", "listdir": "list", "scandir": "list"}  # of os
 
 
 @contextmanager
@@ -35,6 +40,24 @@ def fail_reads(operation, pattern, *, n_times=None, error_number=errno.EIO):
         return True
 
     _patch_reads(pytest.MonkeyPatch(), should_fail, error_number)
+
+
+def fail_every_read_once(*directories):
+    """Make each read below these directories fail the first time that some chain of calls makes it of some path."""
+    strike = arm()
+    failed = set()
+
+    def should_fail(operation, path):
+        if not os.path.abspath(path).startswith(tuple(map(str, directories))):
+            return False
+
+        calls = tuple((frame.f_code, line) for frame, line in traceback.walk_stack(None))
+        is_first = (calls, path) not in failed
+        failed.add((calls, path))
+        strike()
+        return is_first
+
+    _patch_reads(pytest.MonkeyPatch(), should_fail, errno.ESTALE)
 
 
 class NthRead:
@@ -62,19 +85,20 @@ def _patch_reads(patch, should_fail, error_number):
     def failing(operation, original):
         def call(path=".", *args, **options):
             mode = options.get("mode", args[0] if args else "r")
-            is_read = operation != "open" or "r" in mode
+            is_read = operation != "open" or mode in ("r", "rb", os.O_RDONLY)
             if is_read and not isinstance(path, int) and should_fail(operation, os.fsdecode(path)):
                 raise OSError(error_number, os.strerror(error_number), os.fsdecode(path))
             return original(path, *args, **options)
 
         return call
 
-    for name, operation in {"stat": "stat", "lstat": "stat", "listdir": "list", "scandir": "list"}.items():
+    for name, operation in _OPERATIONS.items():
         patch.setattr(os, name, failing(operation, getattr(os, name)))
     patch.setattr(io, "open", failing("open", io.open))
     patch.setattr(builtins, "open", io.open)
 
-    patch.setattr(reading, "RETRY_PAUSES_S", (0, 0, 0))
+    for module in (reading, atomic):
+        patch.setattr(module, "RETRY_PAUSES_S", (0,) * (N_ATTEMPTS - 1))
     _hide_errors_in_pathlib(patch)
 
 
