@@ -4,6 +4,7 @@ from collections import deque
 from contextlib import nullcontext, suppress
 from pathlib import Path
 
+from decent.files import reading
 from decent.files.atomic import LINES, append_line, log_write_errors, new_file
 
 
@@ -27,7 +28,7 @@ class LineFile:
         self._contents: bytearray | None = None
         if has_other_writers:
             with suppress(OSError):
-                self._contents = bytearray(path.read_bytes() if path.exists() else b"")
+                self._contents = bytearray(reading.read_bytes(path) if reading.exists(path) else b"")
 
     def append(self, line: str) -> None:
         self._pending.append(line)
@@ -57,5 +58,5 @@ class LineFile:
 
     def _read_size(self) -> int:
         with suppress(FileNotFoundError):
-            return self._path.stat().st_size
+            return reading.read_with_retries(self._path, Path.stat).st_size
         return 0

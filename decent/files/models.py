@@ -17,6 +17,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from decent.files import reading
 from decent.files.formats import holds_tensors, load_tensors
 from decent.files.hub import download_model
 from decent.files.paths import require_no_broken_link, require_no_url
@@ -153,12 +154,12 @@ def list_vocabularies(path: Path) -> list[Path]:
 
     # A prepared dataset may have been prepared again since. Runs on it keep a copy of its tokenizer.
     places += [dataset for dataset in _guess_datasets(model_file) if not _is_prepared(dataset)]
-    return [place for place in dict.fromkeys(places) if place.exists()]
+    return [place for place in dict.fromkeys(places) if reading.is_accessible(place)]
 
 
 def _find_run_directory(path: Path) -> Path:
     """Return the directory of a model, or for RUN/checkpoint and RUN/checkpoint/STEP the directory RUN."""
-    directory = path if path.is_dir() else path.parent
+    directory = path if reading.is_directory(path) else path.parent
     for candidate in (directory, directory.parent):
         if candidate.name == "checkpoint":
             return candidate.parent

@@ -1,4 +1,7 @@
-"""Reading a run's config.toml and metrics.jsonl as far as they are readable, for code that can do without them."""
+"""Reading a run's config.toml and metrics.jsonl, for code that can do without them.
+
+A file that is missing, damaged or not for this user counts as empty. A lasting error of the file system is raised.
+"""
 
 import json
 import tomllib
@@ -6,19 +9,22 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from decent.files import reading
+
 
 def read_settings(run_dir: Path) -> dict[str, Any]:
-    with suppress(OSError, ValueError):
-        return tomllib.loads((run_dir / "config.toml").read_text(encoding="utf-8"))
+    contents = reading.read_if_accessible(run_dir / "config.toml") or b""
+    with suppress(ValueError):
+        return tomllib.loads(contents.decode())
     return {}
 
 
 def read_evaluations(run_dir: Path) -> dict[int, dict[str, Any]]:
     """Return the records by step, without damaged lines and one that is still being written."""
+    contents = reading.read_if_accessible(run_dir / "metrics.jsonl") or b""
     evaluations = {}
-    with suppress(OSError):
-        for line in (run_dir / "metrics.jsonl").read_bytes().splitlines():
-            with suppress(ValueError, KeyError, TypeError):
-                record = json.loads(line)
-                evaluations[int(record["step"])] = record
+    for line in contents.splitlines():
+        with suppress(ValueError, KeyError, TypeError):
+            record = json.loads(line)
+            evaluations[int(record["step"])] = record
     return evaluations

@@ -14,6 +14,7 @@ from pathlib import Path
 from loguru import logger
 from pydantic import BaseModel
 
+from decent.files import reading
 from decent.files.atomic import log_write_errors, new_file
 from decent.run.checkpoint.resume import set_aside_after
 from decent.run.checkpoint.storage import list_checkpoints, step_of
@@ -40,8 +41,8 @@ class History:
     def __init__(self, run_dir: Path) -> None:
         self._run_dir = run_dir
         self._saved: _Record | None = None
-        with suppress(OSError, ValueError):
-            self._saved = _Record.model_validate_json((run_dir / _FILE_NAME).read_bytes())
+        with suppress(ValueError):
+            self._saved = _Record.model_validate_json(reading.read_if_accessible(run_dir / _FILE_NAME) or b"")
 
         self.members = dict(self._saved.members) if self._saved else {}
         self.rollbacks = dict(self._saved.rollbacks) if self._saved else {}
@@ -73,18 +74,20 @@ class History:
 
     def save(self) -> None:
         """Bring the file up to date, if the run directory exists."""
-        record = _Record(step=self.newest_step(), members=self.members, rollbacks=self.rollbacks)
-        if record != self._saved and self._run_dir.exists():
-            self._saved = record
-            with log_write_errors(_FILE_NAME), new_file(self._run_dir / _FILE_NAME) as file:
-                file.write(record.model_dump_json(indent=2).encode())
+        with log_write_errors(_FILE_NAME), reading.without_retries():
+            record = _Record(step=self.newest_step(), members=self.members, rollbacks=self.rollbacks)
+            if record != self._saved and reading.exists(self._run_dir):
+                self._saved = record
+                with new_file(self._run_dir / _FILE_NAME) as file:
+                    file.write(record.model_dump_json(indent=2).encode())
 
     def log_result(self) -> None:
         """Log which model this disk holds, for a command that ends although its workers have not said so."""
-        ending.log_model(self._run_dir, read_score(self._run_dir), step=self.newest_step())
+        with suppress(OSError), reading.without_retries():
+            ending.log_model(self._run_dir, read_score(self._run_dir), step=self.newest_step())
 
     def newest_step(self) -> int:
-        """Return the step of the newest checkpoint on this disk, or 0."""
+        """Return the step of the newest checkpoint on this disk, or 0. Raises an OSError."""
         return max(map(step_of, list_checkpoints(self._run_dir / "checkpoint")), default=0)
 
 

@@ -11,12 +11,14 @@ stage's batches again. So it continues the first stage's epoch if there is one, 
 import zlib
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import torch
 from loguru import logger
 from torch import Tensor
 
+from decent.files import reading
 from decent.models.positions import find_unused_positions
 from decent.run import Config
 from decent.run.checkpoint.format import DataPosition
@@ -124,13 +126,14 @@ class DataCursor:
 
 def find_position(source: Path) -> DataPosition | None:
     """Return the position of the model that init_from names, or None if no run has recorded it."""
-    if (source / BEST_MODEL).is_file():
+    if reading.is_file(source / BEST_MODEL):
         source = source / BEST_MODEL
 
     # The weights have been loaded from this path, so a failure only means that another program wrote it.
     with suppress(Exception):
-        if source.is_file():
-            return torch.load(source, map_location="cpu", mmap=True, weights_only=True)["data_position"]
+        if reading.is_file(source):
+            load = partial(torch.load, map_location="cpu", mmap=True, weights_only=True)
+            return reading.read_with_retries(source, load)["data_position"]
         return read_index(list_checkpoints(source)[-1]).about["data_position"]
     return None
 

@@ -2,11 +2,12 @@
 
 import math
 from collections.abc import Generator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 from torch import Tensor
 
 from decent.backend import Backend
+from decent.errors import first_line
 from decent.files.run_records import read_evaluations
 from decent.ranks.world import World
 from decent.run import Config
@@ -70,6 +71,8 @@ class Evaluator:
     def find_best_model(self, recorded_step: int | None) -> None:
         """Take up the best model in the directory, or set it aside if the run does not continue it.
 
+        If the file cannot be read, all ranks raise a SetupError: the others in their next all_gather.
+
         Args:
             recorded_step: the step of the run's own checkpoint, or None if it starts without one.
         """
@@ -77,7 +80,14 @@ class Evaluator:
             return
 
         setup = self._log.eval_setup
-        was_set_aside = self.best_model.find(recorded_step, setup, self.saved_setup)
+        try:
+            was_set_aside = self.best_model.find(recorded_step, setup, self.saved_setup)
+        except OSError as error:
+            self._world.agree_on_errors(
+                f"{self.best_model.path} cannot be used ({first_line(error)}): start again later, or move it away"
+            )
+            raise
+
         has_new_setup = bool(list_changes("val", setup, self.saved_setup))
         self._has_lost_best_model = was_set_aside or (has_new_setup and self.best_model.is_missing)
 
@@ -149,7 +159,9 @@ class Evaluator:
         if best is None or last_val_loss <= best.val_loss + CLEAR_RISE:
             return None
 
-        record_at_best = read_evaluations(log.run_dir).get(best.step, {})
+        record_at_best = {}
+        with suppress(OSError):  # Only advice depends on it.
+            record_at_best = read_evaluations(log.run_dir).get(best.step, {})
         train_loss_at_best = record_at_best.get("train_loss") or math.inf
         last_train_loss = log.last.get("train_loss") or 0.0
         if last_train_loss > train_loss_at_best:

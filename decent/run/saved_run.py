@@ -10,6 +10,7 @@ from pathlib import Path
 from loguru import logger
 
 from decent.errors import first_line
+from decent.files import reading
 from decent.files.run_records import read_evaluations, read_settings
 from decent.run import Config
 from decent.run.checkpoint.descent import Descent
@@ -81,8 +82,9 @@ def explain_unfinished_twin(cfg: Config) -> str | None:
     twins: dict[Path, SavedRun] = {}
     for name in names[:_MAX_COMPARED_RUNS]:
         run_dir = Path(cfg.log_dir, name)
-        if _without_name(read_settings(run_dir)) == settings and (saved := read_saved_run(run_dir)):
-            twins[run_dir] = saved
+        with suppress(OSError), reading.without_retries():  # This run does not depend on the others.
+            if _without_name(read_settings(run_dir)) == settings and (saved := read_saved_run(run_dir)):
+                twins[run_dir] = saved
 
     furthest = max(twins, key=lambda run_dir: twins[run_dir].step, default=None)
     if furthest is None or twins[furthest].step == 0 or twins[furthest].is_finished:

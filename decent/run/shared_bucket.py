@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 
+from decent.files import reading
 from decent.files.atomic import make_directory
 from decent.files.received import child
 from decent.ranks.world import World
@@ -64,7 +65,7 @@ def with_shared_buckets(world: World, log_dir: Path, *, probes: bool) -> World:
 
 def _probe_first_bucket(world: World, log_dir: Path, *, takes_part: bool) -> bool:
     """Return whether this rank sees what rank 0 writes to its log_dir. A collective."""
-    existed = log_dir.exists()
+    existed = reading.is_accessible(log_dir)
     probe = child(log_dir, f".{world.first(uuid.uuid4().hex)}")
     directories = [probe / str(number) for number in range(N_LOOKS)]
     if world.rank == 0:

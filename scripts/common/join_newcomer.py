@@ -21,6 +21,7 @@ from loguru import logger
 from config import Config
 from data.folders import IS_INSTALLED
 from decent.errors import PeerError
+from decent.files import reading
 from decent.files.paths import require_no_url
 from decent.files.terminal import printable
 from decent.join import admission, adoption, agent
@@ -266,10 +267,16 @@ def _require_routes(args: argparse.Namespace, reply: Visit) -> None:
 
 def log_local_copy(run_dir: Path) -> None:
     """Say how old this machine's model is, which nobody could tell from its name."""
-    score = read_score(run_dir)
+    try:
+        with reading.without_retries():
+            score = read_score(run_dir)
+            step = History(run_dir).newest_step()
+    except OSError:
+        return
+
     model = f"its best model is from step {score.step}" if score else "it has no best model"
     logger.info(
-        f"{run_dir} is at step {History(run_dir).newest_step()}, and {model}. The run may have gone further. If it has "
+        f"{run_dir} is at step {step}, and {model}. The run may have gone further. If it has "
         "finished, ask the first machine's owner to repeat the command, which sends the final model here. If that "
         "machine is gone for good, see docs/join.md#taking-over"
     )

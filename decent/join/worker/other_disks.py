@@ -13,7 +13,7 @@ from decent.ranks.launch import machine_name
 from decent.ranks.world import World
 from decent.run.checkpoint import storage
 from decent.run.checkpoint.descent import MAX_MISSED_STEPS, Descent, find_last_common_step
-from decent.run.checkpoint.format import INDEX, CheckpointIndex
+from decent.run.checkpoint.format import CheckpointIndex
 
 
 class _Disk(NamedTuple):
@@ -32,7 +32,7 @@ def warn_of_other_disks(world: World, folder: Path, chosen: CheckpointIndex) -> 
         own = _Disk(
             host=machine_name(),
             is_empty=not storage.list_checkpoints(folder),
-            holds_chosen=(folder / chosen.path.name / INDEX).exists(),
+            holds_chosen=storage.may_be_complete(folder / chosen.path.name),
             replaced_steps=_find_replaced_steps(folder, chosen),
         )
     disks = [disk for disk in world.all_gather(own) if disk]

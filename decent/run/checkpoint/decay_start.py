@@ -11,7 +11,6 @@ from decent.ranks.world import World
 from decent.run import Config
 from decent.run.checkpoint import retention, storage
 from decent.run.checkpoint.descent import Descent
-from decent.run.checkpoint.format import INDEX
 from decent.run.checkpoint.manager import Checkpoints
 
 
@@ -41,4 +40,4 @@ def keep_start_of_decay(world: World, cfg: Config, checkpoints: Checkpoints, des
 def _list_by_step(folder: Path) -> dict[int, Path]:
     """Return the checkpoints in a folder by their steps. A complete one is preferred to an emergency checkpoint."""
     paths = reversed(storage.list_own_directories(folder))
-    return {storage.step_of(path): path for path in paths if (path / INDEX).exists()}
+    return {storage.step_of(path): path for path in paths if storage.may_be_complete(path)}

@@ -7,7 +7,7 @@ import shutil
 import threading
 from collections.abc import Mapping
 from concurrent import futures
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, NotRequired, TypedDict
 
@@ -17,6 +17,7 @@ from torch import Tensor
 
 from decent.backend import Scored
 from decent.errors import first_line
+from decent.files import reading
 from decent.files.atomic import MODELS, WRITER, flush, is_disk_full, log_write_errors, new_file, write_with_retries
 from decent.files.free_path import find_free_path
 from decent.ranks.world import World
@@ -55,11 +56,18 @@ class Score(NamedTuple):
 
 
 def read_score(run_dir: Path) -> Score | None:
-    """Return the score of a run's best model, or None if there is no such file that can be read."""
-    with suppress(Exception):  # A damaged file can fail in any way.
-        best = read_best_model(run_dir / FILE_NAME)
+    """Return the score of a run's best model, or None if the file is missing or damaged. Raises an OSError."""
+    path = run_dir / FILE_NAME
+    if not reading.is_file(path):
+        return None
+
+    try:
+        best = read_best_model(path)
         return Score(best["step"], best["val_loss"])
-    return None
+    except OSError:
+        raise
+    except Exception:  # A damaged file can fail in any way.
+        return None
 
 
 def set_aside_best_after(run_dir: Path, step: int) -> None:
@@ -85,14 +93,16 @@ def keep_copy(run_dir: Path) -> Path | None:
     try:
         copy.hardlink_to(path.resolve())
     except OSError:
-        with open(path, "rb") as original, new_file(copy) as file:
-            shutil.copyfileobj(original, file)
+        write_with_retries(partial(_copy_file, path, copy))
     return copy
 
 
 def read_best_model(path: Path) -> BestModelFile:
-    """Return the contents of a file, whose tensors are read only when they are used."""
-    return torch.load(path, map_location="cpu", mmap=True, weights_only=True)
+    """Return the contents of a file, whose tensors are read only when they are used.
+
+    An OSError is the file system's, and any other error means that the file is damaged.
+    """
+    return reading.load_with_retries(path, partial(torch.load, map_location="cpu", mmap=True, weights_only=True))
 
 
 class BestModel:
@@ -125,13 +135,15 @@ class BestModel:
     def find(self, first_step: int | None, setup: Mapping[str, object], saved_setup: Mapping[str, object]) -> bool:
         """Adopt the loss of an existing file. If the run does not continue that file, rename it and return True.
 
+        Raises an OSError if the file system keeps failing, since the next evaluation might replace a better model.
+
         Args:
             first_step: the step of the run's own checkpoint, or None if it starts without one.
             setup: that of this process's evaluations.
             saved_setup: that of the checkpoint. It stands in for that of a file that does not record one.
         """
         self._setup = dict(setup)
-        if not self.path.exists():
+        if not reading.is_file(self.path):
             return False
 
         try:
@@ -141,6 +153,8 @@ class BestModel:
                 _set_aside(self.path, best["step"], reason)
                 return True
             self.score = Score(best["step"], best["val_loss"])
+        except OSError:
+            raise
         except Exception as error:  # A damaged file can fail in any way, and a run must resume without it.
             logger.warning(f"{self.path} cannot be read, and will be replaced: {first_line(error)}")
         return False
@@ -168,7 +182,7 @@ class BestModel:
             "val_loss": val_loss,
             "model_config": self._cfg.model.model_dump(),
             "context_length": self._cfg.train.context_length,
-            "tokenizer": {file.name: file.read_bytes() for file in self.path.parent.glob("tokenizer*.json")},
+            "tokenizer": {},  # The background thread reads it, because the file system may stall.
         }
         if self._model_code:
             best["model_code"] = self._model_code
@@ -188,6 +202,9 @@ class BestModel:
     def _write_file(self, best: BestModelFile) -> None:
         """Write the file, in the background thread. Its loss counts as the best only once that has succeeded."""
         with log_write_errors(FILE_NAME):
+            tokenizer_files = reading.list_directory(self.path.parent, "tokenizer*.json")
+            best["tokenizer"] = {file.name: reading.read_bytes(file) for file in tokenizer_files}
+
             try:
                 _save(best, self.path)
             except OSError as error:
@@ -209,14 +226,20 @@ def _save(best: BestModelFile, path: Path) -> None:
     write_with_retries(write)
 
 
+def _copy_file(path: Path, copy: Path) -> None:
+    with open(path, "rb") as original, new_file(copy) as file:
+        shutil.copyfileobj(original, file)
+
+
 def _stem_of_copy(step: int) -> str:
     return f"best_model-step-{step}"
 
 
 def _find_copy(path: Path, step: int) -> Path | None:
     """Return a file that was set aside or copied earlier, and has the same contents."""
-    for earlier in sorted(path.parent.glob(f"{_stem_of_copy(step)}*.pth")):
-        if earlier.is_file() and not earlier.is_symlink() and filecmp.cmp(path, earlier, shallow=False):
+    has_same_contents = partial(filecmp.cmp, path, shallow=False)
+    for earlier in reading.list_directory(path.parent, f"{_stem_of_copy(step)}*.pth"):
+        if reading.is_file(earlier, follow_symlinks=False) and reading.read_with_retries(earlier, has_same_contents):
             return earlier
     return None
 

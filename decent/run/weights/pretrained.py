@@ -13,6 +13,7 @@ from loguru import logger
 from torch import Tensor
 
 from decent.errors import first_line
+from decent.files import reading
 from decent.files.formats import load_tensors
 from decent.files.hub import advise_on_damaged_cache
 from decent.files.models import CONFIG, WEIGHTS, find_model, find_model_file, list_vocabularies, list_weight_files
@@ -159,7 +160,7 @@ def keep_tokenizer(checkpoint: Path, dataset: _Dataset) -> None:
     Nothing can be checked on a node that lacks the checkpoint, or if that was moved out of its run directory.
     """
     run_dir = checkpoint.parent.parent
-    if checkpoint.exists() and (run_dir / "config.toml").exists():
+    if reading.exists(checkpoint) and reading.exists(run_dir / "config.toml"):
         dataset.take_tokens(str(run_dir), list_vocabularies(checkpoint), resumes=True)
 
 

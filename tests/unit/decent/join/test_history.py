@@ -2,12 +2,14 @@
 
 import os
 import shutil
+from itertools import count
 
 import pytest
 import torch
 
 from decent.join.history import History
 from decent.run.checkpoint.format import INDEX, checkpoint_name
+from tests.support.faults.reads import NthRead, failing_reads
 
 pytestmark = pytest.mark.extended
 
@@ -44,6 +46,20 @@ def disks(tmp_path):
 def test_newer_checkpoint_counts_after_a_crash(disks):
     first, second = disks
     assert steps_after_joining(second, lead(first)) == [10, 20, 25]
+
+
+def test_failed_read_is_no_rollback(disks):
+    first, _ = disks
+    for n in count():
+        fault = NthRead(n, first)
+        with failing_reads(fault):
+            assert lead(first) == {}, fault.struck
+        if not fault.struck:
+            break
+    assert n > 5
+
+    with pytest.raises(OSError, match=r"join\.json"), failing_reads(lambda _, path: path.endswith("join.json")):
+        lead(first)
 
 
 def test_removing_a_checkpoint_takes_all_machines_back_once(disks):
