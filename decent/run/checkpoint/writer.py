@@ -6,7 +6,8 @@ writes an emergency checkpoint, and this module acts:
     1. If a kill may be near, an emergency checkpoint.
     2. The whole checkpoint: every rank's file, and then every disk's index. On a full disk this is repeated, first
        while no best model is being written, and then after each measure of room.py.
-    3. If that has failed on any disk, it is removed from all, and an emergency checkpoint may take its place.
+    3. If that has failed on any disk, it is removed from all, and an emergency checkpoint may take its place. If this
+       replaces an older one on a full disk, the whole checkpoint may now fit, so stages 2 and 3 are repeated once.
     4. Otherwise, retention.py removes older checkpoints.
 
 An error of the file system ends at most the save, never the run. The save ends on all ranks together, so that none
@@ -140,6 +141,7 @@ class CheckpointWriter:
         else:
             self._finish(save)
 
+        # This is also the barrier at which the save ends.
         is_saved = self._world.all_gather(failure is None or save.emergency_file is not None)
         return Outcome(error=first_line(failure.error) if failure else None, is_saved_here=is_saved[self._disk])
 
@@ -165,6 +167,7 @@ class CheckpointWriter:
 
     @property
     def _disk(self) -> int:
+        """The writer of this rank's disk, by which the facts name that disk."""
         return min(self._world.ranks_on_disk)
 
     def _begin(self, step: int, state: WorkerState, about: Metadata, *, may_be_killed: bool) -> _Save:
@@ -295,7 +298,10 @@ class CheckpointWriter:
     # --- The emergency checkpoint ---
 
     def _fall_back(self, save: _Save, failure: _Failure) -> bool:
-        """Replace a failed checkpoint by emergency checkpoints, and return what _take_turns() does. A collective."""
+        """Remove a failed checkpoint, and write emergency checkpoints in its place. A collective.
+
+        Return whether a full disk has more room now, because one of these has replaced an older one.
+        """
         save.whole_file = None
         if self._world.is_writer:
             with suppress(OSError):
@@ -303,7 +309,8 @@ class CheckpointWriter:
                 if any(failure.ranks[rank].has_whole_file for rank in self._world.ranks_on_disk):
                     save.room.note_removal()
 
-        return self._take_turns(save, policy.plan_after_failure(save.occasion, failure.ranks, failure.error.rank))
+        turns = policy.plan_after_failure(save.occasion, failure.ranks, failure.error.rank)
+        return self._take_turns(save, turns)
 
     def _take_turns(self, save: _Save, turns: Sequence[Turn]) -> bool:
         """Carry out a plan, and return whether it has replaced an older checkpoint on a full disk. A collective."""
@@ -326,7 +333,8 @@ class CheckpointWriter:
         name = checkpoint_name(save.step, emergency=True)
 
         # Before the whole checkpoint, an error needs no line of its own: that will report what is wrong with the disk.
-        with suppress(OSError) if reason is Reason.KILL_IS_NEAR else log_write_errors(name):
+        handling_errors = suppress(OSError) if reason is Reason.KILL_IS_NEAR else log_write_errors(name)
+        with handling_errors:
             save.emergency_file = self._write_emergency_or_nothing(save, reason)
         if save.emergency_file is None:
             return False

@@ -3,7 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.run.checkpoint.survivors import Action, Status, Survivor, choose_action
+from decent.run.checkpoint.survivors import Action, Status, Survivor, _remove_unfinished, choose_action
+from tests.support.faults.reads import failing_reads
 
 
 @given(st.lists(st.tuples(st.integers(1, 4), st.integers(1, 3), st.booleans()), min_size=1, max_size=8))
@@ -30,3 +31,13 @@ def test_survivors_write_one_at_a_time_until_the_best_able_one_has_saved(ranks):
 def test_step_that_is_on_the_disk_needs_no_older_one():
     survivors = {0: Survivor(9, Status.READY), 1: Survivor(10, Status.SAVED)}
     assert choose_action(0, survivors, [1, 1]) is Action.EXIT
+
+
+def test_failed_stat_does_not_make_a_dead_survivors_checkpoint_unfinished(tmp_path):
+    index = tmp_path / "step-000000005-left/index.json"
+    index.parent.mkdir()
+    index.touch()
+
+    with failing_reads(lambda operation, path: path == str(index)):
+        _remove_unfinished(tmp_path, [5])
+    assert index.exists()

@@ -1,11 +1,17 @@
-"""What a save leaves on a disk that one node cannot write to, or that frees room late. Threads play the ranks."""
+"""The writer on disks that refuse a node, free room late, or fail at a chosen place. Threads play the ranks."""
 
 import errno
 
 import pytest
 
+from config import Config
+from decent.errors import SetupError
+from decent.run.checkpoint.space import Sizes
+from decent.run.checkpoint.writer import CheckpointWriter
+from tests.support.crashes.ranks import run_ranks
 from tests.support.crashes.recorder import Fault, Limits
 from tests.support.crashes.saves import ENDED, Cluster, Save, open_bench, room_for
+from tests.support.faults.reads import failing_reads
 
 pytestmark = pytest.mark.fault
 
@@ -94,3 +100,12 @@ def test_no_rank_ends_its_save_before_the_writer_has_left_the_disk(bench):
     saved = bench.save(GOSSIP, save_steps(bench, GOSSIP, 6), Save(10, last_step=6, is_reversed=True))
     assert saved.names == ["a/10"]
     assert [operation.path for operation in saved.operations[-4:]] == [ENDED] * 4
+
+
+def test_directory_that_cannot_be_listed_ends_the_start_on_all_ranks(tmp_path):
+    def open_writer(rank):
+        CheckpointWriter(tmp_path, GOSSIP.world_of(rank), Config()).open(0, Sizes(0, 0), starts_from_whole=False)
+
+    with failing_reads(lambda operation, path: operation == "list"):
+        errors = run_ranks(open_writer, range(GOSSIP.world_size))
+    assert all(isinstance(error, SetupError) and str(tmp_path) in str(error) for error in errors)
