@@ -7,8 +7,11 @@ state as an emergency checkpoint for these reasons, unless any rank has a parame
     DISK_IS_FULL        whole (fails) | remove it | emergency | whole again, if that has replaced an older one
     FAILED_ELSEWHERE    whole (fails) | remove it | emergency
 
-The first two apply only to gossip on fixed machines, that is, outside `decent join`. After any other failure, the disk
-gets nothing of that step. All ranks have the same facts, and so come to the same plan.
+The first two apply only to gossip on fixed machines, that is, outside `decent join`. The third applies to any run if
+another disk has failed. On fixed machines it also applies if another node cannot write to this disk, unless the disk
+is full. There, that node stays until the job ends, so nothing else would be saved.
+
+After any other failure, the disk gets nothing of that step. All ranks have the same facts, and so the same plan.
 """
 
 from collections.abc import Mapping, Sequence
@@ -32,8 +35,8 @@ class Occasion(NamedTuple):
 class RankFacts(NamedTuple):
     """What a rank tells the others at the start of a save, and after each failed attempt at the whole checkpoint."""
 
-    disk: int  # the lowest rank that sees the same directory, which is that disk's writer
-    node: int  # the lowest rank of its node
+    writer_rank: int  # the lowest rank that sees the same directory. It identifies the disk.
+    node_leader: int  # the lowest rank of its node. It identifies the node.
     n_states: int  # in its disk's part of a whole checkpoint: one per island, and one with DDP
     may_share_bucket: bool = False  # Its disk may be a mount of the same bucket as a lower rank's.
     is_slow: bool = False  # Its disk may not take all these states between a stop request and the kill.
@@ -79,7 +82,7 @@ def plan_after_failure(occasion: Occasion, ranks: Sequence[RankFacts], failed_ra
         facts = ranks[writer]
         if facts.has_whole_file and _has_failed_elsewhere(occasion, ranks, writer=writer, failed_rank=failed_rank):
             reasons[writer] = Reason.FAILED_ELSEWHERE
-        elif occasion.is_fixed_gossip and is_full(ranks, disk=writer) and facts.n_states > 1:
+        elif occasion.is_fixed_gossip and is_full(ranks, writer=writer) and facts.n_states > 1:
             reasons[writer] = Reason.DISK_IS_FULL
     return _arrange_turns(occasion, ranks, reasons)
 
@@ -105,12 +108,13 @@ def are_finite(ranks: Sequence[RankFacts]) -> bool:
     return all(facts.is_finite for facts in ranks)
 
 
-def is_full(ranks: Sequence[RankFacts], *, disk: int) -> bool:
-    return any(facts.found_disk_full for facts in ranks if facts.disk == disk)
+def is_full(ranks: Sequence[RankFacts], *, writer: int) -> bool:
+    """Return whether any rank has found a writer's disk full."""
+    return any(facts.found_disk_full for facts in ranks if facts.writer_rank == writer)
 
 
 def _list_writers(ranks: Sequence[RankFacts]) -> list[int]:
-    return sorted({facts.disk for facts in ranks})
+    return sorted({facts.writer_rank for facts in ranks})
 
 
 def _has_failed_elsewhere(
@@ -119,18 +123,19 @@ def _has_failed_elsewhere(
     """Return whether the failure lies with another disk than a writer's, or with another node's mount of its disk."""
     if failed_rank is None:
         return False
-    if ranks[failed_rank].disk != writer:
+    if ranks[failed_rank].writer_rank != writer:
         return True
 
-    is_on_another_node = ranks[failed_rank].node != ranks[writer].node
-    return occasion.has_fixed_machines and is_on_another_node and not is_full(ranks, disk=writer)
+    is_on_another_node = ranks[failed_rank].node_leader != ranks[writer].node_leader
+    return occasion.has_fixed_machines and is_on_another_node and not is_full(ranks, writer=writer)
 
 
 def _arrange_turns(occasion: Occasion, ranks: Sequence[RankFacts], reasons: Mapping[int, Reason]) -> list[Turn]:
     """Return the turns of the writers that have a reason, and no emergency checkpoint yet.
 
-    All write at once, except that gossip's mounts of one bucket, which would overwrite each other's files, leave it to
-    the lowest rank. In case that has no room, those whose own disk has not failed follow one by one.
+    All write in the first turn, with one exception for gossip on fixed machines. Writers that may share a bucket would
+    overwrite each other's files, so only the lowest writes first. If nobody succeeds, those with FAILED_ELSEWHERE try
+    one at a time.
     """
     holders = [rank for rank, facts in enumerate(ranks) if facts.has_emergency_file]
     lowest = min([*reasons, *holders], default=None)

@@ -1,4 +1,7 @@
-"""How a save gets room on a full disk: older checkpoints give way one at a time, and then it waits for their room."""
+"""How a save gets room on a full disk: older checkpoints give way one at a time, and then it waits for their room.
+
+The removals come first, because they take no time, and the same pauses then serve them all.
+"""
 
 import time
 from collections.abc import Callable
@@ -22,8 +25,8 @@ class Room:
         """Record that the save has removed files, whose room is worth waiting for."""
         self._has_removed = True
 
-    def make(self) -> bool:
-        """Take the next measure after a write has found the disk full. Return False if none is left."""
+    def remove_or_wait(self) -> bool:
+        """Remove an older checkpoint, or else pause, after a write has found the disk full. Return whether it did."""
         is_removed = self._remove_older()
         if is_removed:
             self.note_removal()

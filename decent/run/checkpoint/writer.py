@@ -6,8 +6,8 @@ writes an emergency checkpoint, and this module acts:
     1. If a kill may be near, an emergency checkpoint.
     2. The whole checkpoint: every rank's file, and then every disk's index. On a full disk this is repeated, first
        while no best model is being written, and then after each measure of room.py.
-    3. If that has failed on any disk, it is removed from all, and an emergency checkpoint may take its place. If this
-       replaces an older one on a full disk, the whole checkpoint may now fit, so stages 2 and 3 are repeated once.
+    3. If that has failed on any disk, each disk's writer removes it if it can, and an emergency checkpoint may take its
+       place. If this replaces an older one on a full disk, there is more room, so stages 2 and 3 are repeated once.
     4. Otherwise, retention.py removes older checkpoints.
 
 An error of the file system ends at most the save, never the run. The save ends on all ranks together, so that none
@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import NamedTuple, cast
 
 from loguru import logger
 
@@ -130,8 +130,8 @@ class CheckpointWriter:
 
         failure = self._write_whole(save)
         if failure:
-            has_more_room = self._fall_back(save, failure)
-            if has_more_room:
+            should_retry_whole = self._fall_back(save, failure)
+            if should_retry_whole:
                 failure = self._write_whole(save)
                 if failure:
                     self._fall_back(save, failure)
@@ -143,7 +143,8 @@ class CheckpointWriter:
 
         # This is also the barrier at which the save ends.
         is_saved = self._world.all_gather(failure is None or save.emergency_file is not None)
-        return Outcome(error=first_line(failure.error) if failure else None, is_saved_here=is_saved[self._disk])
+        error = first_line(failure.error) if failure else None
+        return Outcome(error, is_saved_here=is_saved[self._writer_rank])
 
     def write_emergency(self, step: int, state: WorkerState, about: Metadata, room: Room | None = None) -> WorkerFile:
         """Write an emergency checkpoint, without any other rank. On a full disk, older checkpoints give way to it."""
@@ -159,15 +160,15 @@ class CheckpointWriter:
             except OSError as error:
                 if not is_disk_full(error):
                     raise
-                may_fit = room.make()
+                may_fit = room.remove_or_wait()
                 if not may_fit:
                     raise
 
     # --- The facts ---
 
     @property
-    def _disk(self) -> int:
-        """The writer of this rank's disk, by which the facts name that disk."""
+    def _writer_rank(self) -> int:
+        """The writer of this rank's disk."""
         return min(self._world.ranks_on_disk)
 
     def _begin(self, step: int, state: WorkerState, about: Metadata, *, may_be_killed: bool) -> _Save:
@@ -176,8 +177,8 @@ class CheckpointWriter:
         n_states = self._n_states_on_disk
         is_large = n_states >= _MIN_STATES and n_states * space.tensor_bytes(state) >= _MIN_BYTES
         facts = RankFacts(
-            disk=self._disk,
-            node=min(world.node_ranks),
+            writer_rank=self._writer_rank,
+            node_leader=min(world.node_ranks),
             n_states=n_states,
             may_share_bucket=world.shares_first_bucket or world.may_share_records,
             is_slow=is_large and not self._last_save_was_quick,
@@ -213,14 +214,15 @@ class CheckpointWriter:
         if failure is None or not policy.are_finite(failure.ranks):
             return failure
 
+        # A best model that is being written may have taken the room. The lock waits for it, and holds back the next,
+        # so the first retry removes nothing.
         with best_model.WRITE_LOCK:
-            # The first retry removes nothing, because an unfinished best model may have taken the room.
-            may_fit = any(facts.found_disk_full for facts in failure.ranks)
-            while may_fit:
+            should_retry = any(facts.found_disk_full for facts in failure.ranks)
+            while should_retry:
                 failure = self._try_whole(save)
                 if failure is None:
                     break
-                may_fit = self._make_room_on_full_disks(save, failure)
+                should_retry = self._make_room_on_full_disks(save, failure)
         return failure
 
     def _try_whole(self, save: _Save) -> _Failure | None:
@@ -238,7 +240,10 @@ class CheckpointWriter:
         return None
 
     def _write_files_and_index(self, save: _Save) -> None:
-        """Write every rank's file, unless an earlier attempt has, and then every disk's index. A collective."""
+        """Write every rank's file, unless an earlier attempt has, and then every disk's index. A collective.
+
+        A rank that fails leaves early. raise_on_all_ranks() then makes the others' next collective raise its error.
+        """
         world = self._world
         path = self._folder / checkpoint_name(save.step)
         _require_no_link(path)
@@ -247,10 +252,11 @@ class CheckpointWriter:
             save.whole_file = storage.write_worker(path, world.rank, save.state)
 
         files = world.all_gather(save.whole_file)
-        if None in files:
+        awaits_emergency_files = None in files
+        if awaits_emergency_files:
             self._take_over_emergency_files(save, path)
         elif world.is_writer:
-            storage.write_index(path, save.step, save.about, list(filter(None, files)), world.ranks_on_disk)
+            storage.write_index(path, save.step, save.about, cast(list[WorkerFile], files), world.ranks_on_disk)
 
     def _take_over_emergency_files(self, save: _Save, path: Path) -> None:
         """Complete a whole checkpoint that lacks only the files of emergency checkpoints. A collective.
@@ -264,10 +270,10 @@ class CheckpointWriter:
             save.whole_file = self._link_or_copy(save, emergency, path)
         must_move = save.whole_file is None
 
-        files = world.all_gather(save.whole_file or save.emergency_file)
+        files = world.all_gather(save.emergency_file if must_move else save.whole_file)
         if world.is_writer:
             in_place = [rank for rank in world.ranks_on_disk if rank != world.rank or not must_move]
-            storage.write_index(path, save.step, save.about, list(filter(None, files)), in_place)
+            storage.write_index(path, save.step, save.about, cast(list[WorkerFile], files), in_place)
         world.barrier()
 
         if must_move:
@@ -291,8 +297,8 @@ class CheckpointWriter:
     def _make_room_on_full_disks(self, save: _Save, failure: _Failure) -> bool:
         """Let the writer of each full disk take its next measure, and return whether any had one. A collective."""
         may_fit = False
-        if self._world.is_writer and policy.is_full(failure.ranks, disk=self._disk):
-            may_fit = save.room.make()
+        if self._world.is_writer and policy.is_full(failure.ranks, writer=self._writer_rank):
+            may_fit = save.room.remove_or_wait()
         return any(self._world.all_gather(may_fit))
 
     # --- The emergency checkpoint ---
@@ -300,7 +306,7 @@ class CheckpointWriter:
     def _fall_back(self, save: _Save, failure: _Failure) -> bool:
         """Remove a failed checkpoint, and write emergency checkpoints in its place. A collective.
 
-        Return whether a full disk has more room now, because one of these has replaced an older one.
+        Return whether to retry the whole checkpoint, because one of these has replaced an older one on a full disk.
         """
         save.whole_file = None
         if self._world.is_writer:
@@ -313,7 +319,7 @@ class CheckpointWriter:
         return self._take_turns(save, turns)
 
     def _take_turns(self, save: _Save, turns: Sequence[Turn]) -> bool:
-        """Carry out a plan, and return whether it has replaced an older checkpoint on a full disk. A collective."""
+        """Carry out a plan of policy.py, and return whether any full disk has more room afterward. A collective."""
         for turn in turns:
             reason = turn.get(self._world.rank)
             has_replaced_older = False
