@@ -1,5 +1,6 @@
 """Whole runs on a file system whose reads fail."""
 
+import errno
 import json
 import shutil
 
@@ -11,6 +12,7 @@ from decent.run.checkpoint.format import checkpoint_name
 from decent.run.reporting.evaluations import Evaluations
 from decent.run.weights.best_model import read_score
 from tests.support.checkpoints import assert_equal, rewind, run_in, run_on_disks, saved_states, steps_saved
+from tests.support.faults.disks import fail_once
 from tests.support.faults.reads import N_ATTEMPTS, fail_every_read_once, fail_reads
 from tests.support.injection import inject
 from tests.support.launcher import timeless
@@ -101,6 +103,13 @@ def test_metrics_that_cannot_be_read_are_not_replaced_by_those_of_another_node(l
     fault = inject(fail_reads, "open", "/a/run/metrics.jsonl$", n_times=N_ATTEMPTS)
     run_on_disks(launcher, disks, "train.n_steps=13", first=fault.at_call(1, Evaluations, "resume"), code=0)
     assert [metrics["step"] for metrics in first.metrics][:3] == [5, 10, 12]
+
+
+@pytest.mark.extended
+def test_best_model_is_set_aside_although_the_first_rename_fails(launcher, finished, tmp_path):
+    fault = inject(fail_once, "rename", "best_model-step-", errno.EIO)
+    run = run_in(rewind(finished, tmp_path, to_step=5), launcher, *SETTINGS, n=2, first=fault, code=0)
+    assert (run.dir / "best_model-step-12.pth").exists()
 
 
 def test_unfinished_emergency_checkpoint_does_not_hide_another_nodes(launcher, tmp_path):

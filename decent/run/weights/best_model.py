@@ -248,9 +248,10 @@ def _set_aside(path: Path, step: int, reason: str) -> None:
     """Rename the file, without overwriting or repeating one that was set aside or copied earlier."""
     new_path = _find_copy(path, step)
     if new_path:
-        path.unlink()
+        write_with_retries(path.unlink)
     else:
-        new_path = path.rename(find_free_path(path.parent, _stem_of_copy(step), ".pth"))
+        new_path = find_free_path(path.parent, _stem_of_copy(step), ".pth")
+        write_with_retries(partial(path.rename, new_path))
     logger.warning(f"{FILE_NAME} of step {step} was renamed to {new_path.name}, because {reason}")
 
 
