@@ -7,7 +7,7 @@ to append. Put these phrases at the end of a line or before a parenthesis, so th
 import shlex
 from pathlib import Path
 
-from decent.files.free_path import find_free_path
+from decent.files.free_path import suggest_free_path
 from decent.run import Config
 from decent.run.data_history import DataHistory
 from decent.run.weights.pretrained import sizes_of
@@ -26,7 +26,7 @@ def new_run(run_dir: Path, *overrides: str, suffix: str = "") -> str:
     Args:
         suffix: for the name, so that two pieces of advice do not lead into the same run.
     """
-    return same_run(find_free_path(run_dir.parent, run_dir.name + suffix), *overrides)
+    return same_run(suggest_free_path(run_dir.parent, run_dir.name + suffix), *overrides)
 
 
 def with_rate(cfg: Config, lr: float) -> list[str]:

@@ -8,6 +8,7 @@ import pytest
 
 from decent.files import reading
 from decent.files.free_path import find_free_path
+from decent.run.reporting import advice
 from tests.support.faults.reads import NthRead, failing_reads
 
 QUESTIONS = {
@@ -56,6 +57,11 @@ def test_only_a_passing_error_is_retried_and_every_error_names_its_file(monkeypa
     with pytest.raises(OSError, match=f"{os.strerror(code)}: '{tmp_path}'"):
         reading.read_with_retries(tmp_path, read)
     assert read.call_count == n_attempts
+
+
+def test_advice_needs_no_answer(tmp_path):
+    with failing_reads(lambda *_: True):
+        assert advice.new_run(tmp_path / "run", suffix="-lower-lr").endswith("log.run_name=run-lower-lr")
 
 
 def test_library_that_hides_a_failed_read_does_not_make_a_file_damaged(directory):
