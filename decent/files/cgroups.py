@@ -30,10 +30,10 @@ def container_cores() -> float:
     """Return the lowest CPU quota of this process's control groups, in cores, or infinity."""
     cgroups = [CGROUP_ROOT / directory for directory in _list_own_cgroups("")]  # version 2
     cgroups += [CGROUP_ROOT / "cpu" / directory for directory in _list_own_cgroups("cpu")]
-    return min(map(_read_cpu_quota, cgroups))
+    return min(map(read_cpu_quota, cgroups))
 
 
-def _read_cpu_quota(cgroup: Path) -> float:
+def read_cpu_quota(cgroup: Path) -> float:
     """Return how many cores' worth of time the directory of a control group allows, or infinity."""
     version_2_files = ["cpu.max"]
     version_1_files = ["cpu.cfs_quota_us", "cpu.cfs_period_us"]

@@ -112,6 +112,15 @@ def test_best_model_is_set_aside_although_the_first_rename_fails(launcher, finis
     assert (run.dir / "best_model-step-12.pth").exists()
 
 
+@pytest.mark.extended
+def test_run_resumes_beside_a_best_model_that_this_user_may_not_read(launcher, finished, tmp_path):
+    refusal = inject(fail_reads, "open", "/run/best_model.pth$", error_number=errno.EACCES)
+    run = run_in(rewind(finished, tmp_path), launcher, *LONGER, n=2, first=refusal, code=0)
+
+    assert (run.dir / "best_model-unreadable.pth").read_bytes() == (finished.dir / "best_model.pth").read_bytes()
+    assert read_score(run.dir).step == 14
+
+
 def test_unfinished_emergency_checkpoint_does_not_hide_another_nodes(launcher, tmp_path):
     """Each node has written its own state of step 12, and the first was killed before its index."""
     disks = [tmp_path / "a", tmp_path / "b"]

@@ -56,7 +56,10 @@ class Score(NamedTuple):
 
 
 def read_score(run_dir: Path) -> Score | None:
-    """Return the score of a run's best model, or None if the file is missing or damaged. Raises an OSError."""
+    """Return the score of a run's best model, or None if that is missing, damaged, or not for this user to read.
+
+    Raises an OSError if the file system keeps failing.
+    """
     path = run_dir / FILE_NAME
     if not reading.is_file(path):
         return None
@@ -64,6 +67,8 @@ def read_score(run_dir: Path) -> Score | None:
     try:
         best = read_best_model(path)
         return Score(best["step"], best["val_loss"])
+    except PermissionError:
+        return None
     except OSError:
         raise
     except Exception:  # A damaged file can fail in any way.
@@ -153,6 +158,9 @@ class BestModel:
                 _set_aside(self.path, best["step"], reason)
                 return True
             self.score = Score(best["step"], best["val_loss"])
+        except PermissionError as error:
+            new_path = self.path.rename(find_free_path(self.path.parent, "best_model-unreadable", ".pth"))
+            logger.warning(f"{FILE_NAME} was renamed to {new_path.name}, because it cannot be read: {error.strerror}")
         except OSError:
             raise
         except Exception as error:  # A damaged file can fail in any way, and a run must resume without it.

@@ -1,5 +1,6 @@
 """Retention and the reading of checkpoints, with a failure of each read, listing and stat in turn."""
 
+import errno
 import shutil
 from itertools import count
 
@@ -95,6 +96,16 @@ def test_no_failed_read_changes_which_state_is_read(folder):
 def test_directory_that_cannot_be_listed_is_not_empty(folder):
     with pytest.raises(OSError, match=str(folder)), failing_reads(lambda *read: read == ("list", str(folder))):
         storage.list_checkpoints(folder.parent)
+
+
+def test_run_that_may_be_entered_but_not_listed_has_its_checkpoints(folder):
+    run_dir = folder.parent
+    expected = storage.list_checkpoints(run_dir)
+    with failing_reads(lambda *read: read == ("list", str(run_dir)), errno.EACCES):
+        assert storage.list_checkpoints(run_dir) == expected
+
+    with pytest.raises(PermissionError), failing_reads(lambda *read: read == ("list", str(folder)), errno.EACCES):
+        storage.list_checkpoints(folder)
 
 
 def test_lasting_error_names_its_file_and_leaves_the_older_checkpoints_usable(folder):
