@@ -17,6 +17,7 @@ from decent.run.loop import Loop
 from model import GPT
 from tests.support.checkpoints import assert_equal, rewind, run_in, saved_states, steps_saved
 from tests.support.faults.losses import spoil_gradients
+from tests.support.faults.reads import fail_reads
 from tests.support.faults.startup import diverge_on_demand
 from tests.support.friends import Friends
 from tests.support.injection import arm, inject, replacing
@@ -119,6 +120,14 @@ def test_branch_that_fails_before_its_first_checkpoint_goes_back_to_its_source(l
     failed = launcher.run(f"checkpoint={source}", "train.n_steps=20", first=inject(scale_weights, {1: "nan"}))
     _, overrides = advised_overrides(failed.stderr[0])
     assert f"checkpoint={source}/checkpoint/step-000000012" in overrides
+
+
+@pytest.mark.extended
+def test_nan_is_reported_although_the_source_of_the_branch_cannot_be_listed(launcher):
+    source = launcher.compare_with().dir
+    outage = inject(fail_reads, "list", f"^{source}").at_call(1, Loop, "end_step")
+    failed = launcher.run(f"checkpoint={source}", "train.n_steps=20", first=inject(scale_weights, {1: "nan"}) + outage)
+    assert "the loss is nan" in failed.stderr[0].splitlines()[-1]
 
 
 @pytest.mark.parametrize("backend", ["decentdp", "pytorchddp"])

@@ -10,11 +10,12 @@ import torch
 from decent.run.checkpoint import storage
 from decent.run.checkpoint.format import checkpoint_name
 from decent.run.reporting.evaluations import Evaluations
+from decent.run.weights import best_model
 from decent.run.weights.best_model import read_score
 from tests.support.checkpoints import assert_equal, rewind, run_in, run_on_disks, saved_states, steps_saved
 from tests.support.faults.disks import fail_once
 from tests.support.faults.reads import N_ATTEMPTS, fail_every_read_once, fail_reads
-from tests.support.injection import inject
+from tests.support.injection import before_call, inject
 from tests.support.launcher import timeless
 
 SETTINGS = ("log.checkpoint_interval=5", "log.keep_interval=5")
@@ -119,6 +120,18 @@ def test_run_resumes_beside_a_best_model_that_this_user_may_not_read(launcher, f
 
     assert (run.dir / "best_model-unreadable.pth").read_bytes() == (finished.dir / "best_model.pth").read_bytes()
     assert read_score(run.dir).step == 14
+
+
+def set_aside_from_another_mount():
+    @before_call(1, best_model, "_set_aside")
+    def rename(path, *_):
+        path.rename(path.with_name("set-aside-elsewhere.pth"))
+
+
+@pytest.mark.extended
+def test_best_model_may_vanish_before_it_is_set_aside(launcher, finished, tmp_path):
+    place = rewind(finished, tmp_path, to_step=5)
+    run_in(place, launcher, *SETTINGS, n=2, first=inject(set_aside_from_another_mount), code=0)
 
 
 def test_unfinished_emergency_checkpoint_does_not_hide_another_nodes(launcher, tmp_path):

@@ -31,7 +31,7 @@ from decent.ranks import groups
 from decent.ranks.world import World
 from decent.run import Config
 from decent.run.checkpoint import legacy, policy, retention, space, storage
-from decent.run.checkpoint.format import Metadata, WorkerFile, WorkerState, checkpoint_name
+from decent.run.checkpoint.format import INDEX, Metadata, WorkerFile, WorkerState, checkpoint_name
 from decent.run.checkpoint.policy import Occasion, RankFacts, Reason, Turn
 from decent.run.checkpoint.room import Room
 from decent.run.weights import best_model
@@ -142,7 +142,8 @@ class CheckpointWriter:
             self._finish(save)
 
         # This is also the barrier at which the save ends.
-        is_saved = self._world.all_gather(failure is None or save.emergency_file is not None)
+        is_saved_here = failure is None or self._has_emergency_checkpoint(save)
+        is_saved = self._world.all_gather(is_saved_here)
         error = first_line(failure.error) if failure else None
         return Outcome(error, is_saved_here=is_saved[self._writer_rank])
 
@@ -414,6 +415,15 @@ class CheckpointWriter:
             loss_is_elevated=about.get("loss_is_elevated", False),
             spare=self._baseline.spare,
         )
+
+    def _has_emergency_checkpoint(self, save: _Save) -> bool:
+        """Return whether this disk has one of the save's step, which an earlier save or another mount may have left."""
+        if save.emergency_file is not None:
+            return True
+
+        with suppress(OSError), reading.without_retries():
+            return reading.exists(self._folder / checkpoint_name(save.step, emergency=True) / INDEX)
+        return False
 
     def _lacks_room_for_best_model(self, save: _Save) -> bool:
         return space.lacks_room_for_best_model(self._folder, space.tensor_bytes(save.state["model"]))

@@ -158,6 +158,8 @@ class BestModel:
                 _set_aside(self.path, best["step"], reason)
                 return True
             self.score = Score(best["step"], best["val_loss"])
+        except FileNotFoundError:  # Another mount of the same bucket has just set it aside.
+            return False
         except PermissionError as error:
             new_path = self.path.rename(find_free_path(self.path.parent, "best_model-unreadable", ".pth"))
             logger.warning(f"{FILE_NAME} was renamed to {new_path.name}, because it cannot be read: {error.strerror}")

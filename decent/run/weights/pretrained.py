@@ -5,6 +5,7 @@ import math
 import pickle
 import zipfile
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
@@ -173,7 +174,9 @@ def open_model(path: Path) -> tuple[Sizes, Callable[[], Weights]]:
 def read_model(path: Path) -> SavedModel:
     """Return the model at a path that find_model() has given. Raise a ValueError if we cannot compute it."""
     path = find_model_file(path)
-    checkpoints = list_checkpoints(path)
+    checkpoints = []
+    with suppress(PermissionError):  # Another user's Hugging Face model directory need not be listable.
+        checkpoints = list_checkpoints(path)
     if checkpoints:
         return _read_run_checkpoint(checkpoints[-1])
 

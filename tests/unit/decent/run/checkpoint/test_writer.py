@@ -48,6 +48,14 @@ def test_first_node_saves_its_state_if_another_cannot_write(bench, cluster, read
     assert all(f"rank {read_only_ranks[0]} " in outcome.error for outcome in saved.results)
 
 
+def test_earlier_emergency_checkpoint_of_the_step_counts_as_saved(bench):
+    first = bench.save(DDP, save_steps(bench, DDP, 6), Save(10, last_step=6, limits=Limits(read_only_ranks=(2, 3))))
+    again = bench.save(DDP, first.state, Save(10, last_step=6, limits=Limits(read_only_ranks=(0, 1))))
+
+    assert again.names == ["a/6", "a/10-left"]
+    assert all(outcome.error and outcome.is_saved_here for outcome in again.results)
+
+
 @pytest.mark.parametrize(
     ("cluster", "n_states", "release_s", "pauses_s", "expected"),
     [

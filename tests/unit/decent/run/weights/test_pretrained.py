@@ -1,5 +1,6 @@
 """decent/run/weights/pretrained.py: every source gives the same model, and invalid files are refused."""
 
+import errno
 import json
 import re
 import shutil
@@ -15,6 +16,7 @@ from safetensors.torch import save_file
 from transformers.activations import ACT2FN
 
 from config import Config, ModelConfig
+from decent.run.weights import pretrained
 from decent.run.weights.pretrained import load_first_weights_, open_model, read_model, require_sizes
 from model import GPT, to_hugging_face
 from scripts import export_hf, sample
@@ -162,6 +164,16 @@ def test_error_for_a_damaged_cached_model_names_the_directory_to_remove(tmp_path
     (snapshot / "model.safetensors").symlink_to(tmp_path / "blob")
     with pytest.raises(ValueError, match=f"remove {tmp_path}/models--someone--gpt2 "):
         open_model(snapshot)
+
+
+def test_model_directory_need_not_be_listable(tmp_path, monkeypatch):
+    state = save_model(tmp_path / "ours.pth", vocab_size=50257, bias=True).state_dict()
+    (folder := tmp_path / "hf").mkdir()
+    write_transformers(state, folder, "half")
+    expected = read_model(folder).sizes
+
+    monkeypatch.setattr(pretrained, "list_checkpoints", Mock(side_effect=PermissionError(errno.EACCES, "denied")))
+    assert read_model(folder).sizes == expected
 
 
 def test_shorter_context_uses_the_first_position_embeddings(tmp_path):
