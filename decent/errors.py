@@ -32,6 +32,7 @@ class PeerError(RuntimeError):
     step = 0  # the training step in which it was noticed, if that is known
     hint = ""  # a mistake in the training loop that would have the same effect
     unreachable_ranks: tuple[int, ...] = ()  # those that did not answer this one, as opposed to failing or leaving
+    began_here = False  # whether NCCL has failed on this rank, for a reason of its own
 
     def without_answer_from(self, ranks: Iterable[int]) -> Self:
         """Record the unreachable ranks, and return this error."""

@@ -2,12 +2,13 @@
 
 import json
 import os
+import sys
 from pathlib import Path
 
 import pytest
 import torch
 
-from decent import allreduce_dp
+from decent import AllReduceDP, World, allreduce_dp
 from decent.replica import wrapping
 from decent.run.hardware import load_balance
 from tests.null_gpu.cluster.faults import use_tree_for
@@ -55,7 +56,7 @@ def test_every_ring_and_tree_is_open_before_the_search(cluster_launcher, tmp_pat
     done = launch(cluster_launcher, tmp_path, config, FOUR_STEPS, *keys.split(), first=first, **TWO_BY_TWO)
 
     for printed, trace in zip(done.run.stdout, done.traces, strict=True):
-        assert json.loads(printed) == list_rings_and_trees(trace)
+        assert json.loads(printed.splitlines()[-1]) == list_rings_and_trees(trace)
         assert "tree" in list_rings_and_trees(trace)
 
 
@@ -65,6 +66,20 @@ def test_gossips_own_group_between_nodes_is_connected_at_the_start(cluster_launc
     first = inject(use_tree_for, *TREES["large trees"])
     done = launch(cluster_launcher, tmp_path, GOSSIP, *keys, n=6, nodes=3, gpus=2, first=first)
     assert list_rings_and_trees(done.traces[0]).count("tree") == 2
+
+
+def add_table_that_ddp_ignores():
+    @replacing(AllReduceDP, "__init__")
+    def init(original, model, module, device, **options):
+        module.table = torch.nn.Embedding(1000 * (current_rank() + 1), 48, device=device)
+        AllReduceDP._set_params_and_buffers_to_ignore_for_model(module, ["table.weight"])
+        original(model, module, device, **options)
+        World.from_env().barrier()
+        sys.exit()
+
+
+def test_warm_up_leaves_out_parameters_that_differ_between_ranks(cluster_launcher, tmp_path):
+    launch(cluster_launcher, tmp_path, DDP, n=2, gpus=2, first=inject(add_table_that_ddp_ignores))
 
 
 def leave_out_the_warm_up():
@@ -99,7 +114,7 @@ def test_memory_of_the_warm_up_is_free_again_before_the_search(cluster_launcher,
         done = launch(
             cluster_launcher, cluster_launcher.place(), config, *keys, first=first, is_sound=False, **TWO_BY_TWO
         )
-        return json.loads(done.run.stdout[0])
+        return json.loads(done.run.stdout[0].splitlines()[-1])
 
     allocated_bytes, reserved_bytes = measure(warms_up=True)
     allocated_without, reserved_without = measure(warms_up=False)

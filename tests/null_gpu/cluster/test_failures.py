@@ -6,11 +6,12 @@ import pytest
 
 from decent import allreduce_dp
 from decent.run.loop import Loop
+from decent.run.membership import Membership
 from tests.null_gpu.cluster.faults import CUDA_ERROR, INVALID_USAGE, REMOTE_ERROR, SYSTEM_ERROR, fail_nccl
 from tests.null_gpu.cluster.launches import DDP, GOSSIP, ISLANDS, TIMEOUT_S, launch
 from tests.support.checkpoints import steps_saved
 from tests.support.faults.processes import CRASH, set_variables
-from tests.support.injection import inject
+from tests.support.injection import inject, replacing
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(2 * TIMEOUT_S)]
 
@@ -62,6 +63,21 @@ def test_failure_during_training_is_the_last_line_of_the_log(cluster_launcher, t
     assert f"NCCL failed on rank {rank}" in run.log[-1]
     assert NO_MEMORY in run.log[-1]
     assert steps_saved(tmp_path)
+
+
+def print_whether_the_fault_is_this_ranks():
+    @replacing(Membership, "record_failure")
+    def record(original, *args, is_own, **options):
+        print(is_own, flush=True)
+        original(*args, is_own=is_own, **options)
+
+
+@pytest.mark.parametrize("result", [CUDA_ERROR, REMOTE_ERROR])
+def test_only_a_local_error_counts_against_its_machine(cluster_launcher, tmp_path, result):
+    """`decent join` keeps such a machine out of the run for a while."""
+    first = inject(print_whether_the_fault_is_this_ranks) + after_step_2(inject(fail_nccl, result, "")).on_rank(1)
+    run = launch(cluster_launcher, tmp_path, DDP, n=2, nodes=2, gpus=1, first=first, codes=[1, 1]).run
+    assert [output.strip() for output in run.stdout] == ["False", str(result == CUDA_ERROR)]
 
 
 def test_single_gpu_gives_the_reason_too(cluster_launcher, tmp_path):
