@@ -25,6 +25,8 @@ GPT2_KEYS = (
     "log.wandb_log=false",
 )
 GPT2_RESULT = "gpt2"  # the property in which its test records describe_gpt2()
+
+LLMC_MIXED_PRECISION_KEYS = ("train.amp=true", "train.stop_on_nan=false")
 LLMC_RESULT = "llmc"  # the property with the differences from llm.c's losses, or the reason why there are none
 
 

@@ -3,7 +3,7 @@
     python -m tests.pretended_gpu.gpu_tests [pytest's arguments]
 
 gloo stands in for NCCL, and torch.compile captures and splits the graphs, but generates no kernels. GPT-2 is shrunk,
-except in llm.c's ten steps.
+except in llm.c's ten steps. Those run twice in float32, because float16 at that size is too slow on many CPUs.
 """
 
 import re
@@ -45,6 +45,7 @@ def main(arguments: list[str]) -> int:
     values.plug_in("cuda")
     torch.cuda.get_device_name = lambda *_: "NVIDIA GeForce RTX 4090"
     report.GPT2_KEYS += (*SMALL_GPT2, "train.compile=false", "train.amp=false", "train.micro_batch_size=30")
+    report.LLMC_MIXED_PRECISION_KEYS += ("train.amp=false",)
 
     open_launcher = launcher.open_launcher
     run = launcher.Launcher.run
