@@ -40,6 +40,12 @@ def list_rings_and_trees(trace):
     return [name for name in list_connections(trace) if name in ("ring", "tree")]
 
 
+def read_printed(output):
+    """Return the value that a worker has printed. With torch 2.10, gloo prints lines of its own around it."""
+    [line] = [line for line in output.splitlines() if line and not line.startswith("[Gloo]")]
+    return json.loads(line)
+
+
 def print_connections_at_the_search():
     @replacing(load_balance, "choose_micro_batch_size")
     def search(original, *args, **options):
@@ -56,7 +62,7 @@ def test_every_ring_and_tree_is_open_before_the_search(cluster_launcher, tmp_pat
     done = launch(cluster_launcher, tmp_path, config, FOUR_STEPS, *keys.split(), first=first, **TWO_BY_TWO)
 
     for printed, trace in zip(done.run.stdout, done.traces, strict=True):
-        assert json.loads(printed.splitlines()[-1]) == list_rings_and_trees(trace)
+        assert read_printed(printed) == list_rings_and_trees(trace)
         assert "tree" in list_rings_and_trees(trace)
 
 
@@ -114,7 +120,7 @@ def test_memory_of_the_warm_up_is_free_again_before_the_search(cluster_launcher,
         done = launch(
             cluster_launcher, cluster_launcher.place(), config, *keys, first=first, is_sound=False, **TWO_BY_TWO
         )
-        return json.loads(done.run.stdout[0].splitlines()[-1])
+        return read_printed(done.run.stdout[0])
 
     allocated_bytes, reserved_bytes = measure(warms_up=True)
     allocated_without, reserved_without = measure(warms_up=False)
