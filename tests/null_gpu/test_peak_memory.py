@@ -1,6 +1,7 @@
 """The GPU memory that training takes, and what the log and the metrics say. test_waits.py checks that this is free."""
 
 import re
+import sys
 
 import pytest
 import torch
@@ -9,7 +10,7 @@ from decent import DecentDP
 from decent.run.hardware import micro_batch
 from tests.null_gpu.driver import A100
 from tests.null_gpu.watch import supply_values, train
-from tests.support.injection import inject
+from tests.support.injection import inject, replacing
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(600)]
 
@@ -60,3 +61,33 @@ def test_accumulating_steps_and_the_search_hold_the_gradients_once(launcher, tmp
     expected_bytes = whole_batch.of("step")[-1].peak_bytes
     assert search.peak_bytes < 1.05 * expected_bytes
     assert accumulating.of("step")[-1].peak_bytes == pytest.approx(expected_bytes, rel=0.05)
+
+
+def train_with_own_passes():
+    import train as script  # It must see the functions that watch.py has replaced.
+
+    @replacing(script, "forward_and_backward")
+    def step(_original, model, x, y, n_micro_batches, *_):
+        *first_batches, last_batch = zip(x.tensor_split(n_micro_batches), y.tensor_split(n_micro_batches), strict=True)
+        with model.no_sync():
+            for batch in first_batches:
+                model(*batch)[1].backward()
+
+        _, loss = model(*last_batch)
+        loss.backward()
+        return loss.detach()
+
+    sys.exit(script.main())
+
+
+@pytest.mark.parametrize("method", ["backend=pytorchddp", "island_size=2"])
+def test_search_leaves_room_for_the_gradients_of_a_programs_own_passes(launcher, tmp_path, method):
+    """The gradients take 0.8 GB here, which is more than the search's margin."""
+    keys = ["model.n_embd=1024", "model.n_layers=12", "model.vocab_size=50304", "train.context_length=128"]
+    keys += ["train.optim.name=adamw", f"train.{method}", "train.transport=host"]
+    keys += ["train.global_batch_size=48", "train.n_steps=3"]
+    cards = [A100._replace(memory_gib=6.5)] * 2
+
+    program, _ = train(launcher, tmp_path / "program", cards, *keys, first=inject(train_with_own_passes))
+    script, _ = train(launcher, tmp_path / "script", cards, *keys)
+    assert 1 < program.micro_batch_size < script.micro_batch_size
