@@ -64,14 +64,15 @@ def test_accumulating_steps_and_the_search_hold_the_gradients_once(launcher, tmp
 
 
 def train_with_own_passes():
-    import train as script  # It must see the functions that watch.py has replaced.
+    import train as script  # train.py binds total_loss at import, so watch.py must replace that first.
 
     @replacing(script, "forward_and_backward")
     def step(_original, model, x, y, n_micro_batches, *_):
         *first_batches, last_batch = zip(x.tensor_split(n_micro_batches), y.tensor_split(n_micro_batches), strict=True)
         with model.no_sync():
             for batch in first_batches:
-                model(*batch)[1].backward()
+                _, loss = model(*batch)
+                loss.backward()
 
         _, loss = model(*last_batch)
         loss.backward()

@@ -19,7 +19,8 @@ def prepare_accumulation(model: Backend, world: World, *, has_callbacks: bool, i
     Args:
         has_callbacks: whether the program has passed `wrap` or `evaluate` to main(). A wrapper of its own may still be
             reading the buckets during the next step's passes.
-        is_imported: whether another program has imported train.py, and so may run passes of its own.
+        is_imported: whether another program has imported train.py, and so may run passes of its own. The search for a
+            micro-batch size then leaves room for their gradients.
     """
     if model.island_size > 1:  # DDP's ranks set up their buckets together, so they must all decide alike.
         has_callbacks = any(world.all_gather(has_callbacks))
@@ -44,7 +45,7 @@ def accumulating(model: Backend) -> Generator[None]:
 
 
 def trial_pass(model: Backend) -> AbstractContextManager[None]:
-    """Return the context of a pass that does not communicate, and needs as much memory as any of this program's."""
+    """Return model.no_sync() or accumulating(), whichever matches this program's most memory-hungry passes."""
     ddp = _find_ddp(model)
     if ddp is not None and ddp.may_run_own_passes:
         return model.no_sync()
