@@ -22,7 +22,7 @@ from typing import Any
 
 import numpy as np
 
-from tests.support.fork_server import ForkServer, Worker
+from tests.support.fork_server import ExitCodes, ForkServer, Worker
 from tests.support.injection import NOTHING, Injection, inject, require_strikes
 from tests.support.skips import skip_unless_git_checkout
 
@@ -153,6 +153,8 @@ class Launcher:
         last_rank: tuple[str, ...] = (),
         log_dirs: Sequence[Path] = (),
         first: Injection = NOTHING,
+        rank_0_hosts_store: bool = False,
+        ends_siblings: bool = False,
         train_py: Path = TRAIN_PY,
         timeout_s: int = 60,
         code: int | None = None,
@@ -164,6 +166,9 @@ class Launcher:
             last_rank: Additional overrides for the last rank only.
             log_dirs: One log_dir per node, to simulate node-local storage.
             first: What each worker calls before the script: see injection.py.
+            rank_0_hosts_store: Whether the rendezvous store ends with rank 0, as under mpiexec and `decent join`.
+            ends_siblings: Whether each node has an agent like torchrun's. When a worker fails, the agent sends SIGTERM
+                to the node's other workers, and exits with them. Otherwise the launcher's store outlives all workers.
             train_py: The script to run.
             code: The exit code that every worker must have. None accepts any.
         """
@@ -171,28 +176,41 @@ class Launcher:
 
         place = self.place()
         first_code = first.as_code(place)
+        node_size = n // nodes
 
-        # Like torchrun's agent, the launcher hosts the rendezvous store.
-        store = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        # By default, the launcher hosts the rendezvous store, like the agent of torchrun on the first node.
+        store = None if rank_0_hosts_store else TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+        port = free_port() if store is None else store.port
+
+        def end_store_with_first_node(codes: ExitCodes) -> None:
+            nonlocal store
+            if ends_siblings and None not in codes[:node_size]:
+                store = None
 
         workers = []
         for rank in range(n):
+            node = rank * nodes // n
             worker_env = self.environment(place, env)
             if n > 1:
-                worker_env |= _torchrun_variables(rank, world_size=n, local_world_size=n // nodes, port=store.port)
+                worker_env |= _torchrun_variables(rank, world_size=n, local_world_size=node_size, port=port)
+                worker_env["TORCHELASTIC_USE_AGENT_STORE"] = str(not rank_0_hosts_store)
 
             worker_overrides = overrides
             if log_dirs:
-                node = rank * nodes // n
                 worker_overrides += (f"log_dir={log_dirs[node]}",)
             if rank == n - 1:
                 worker_overrides += tuple(last_rank)
 
             argv = self.arguments(config, worker_overrides, train_py)
             output_prefix = str(place / f"rank{rank}")
-            workers.append(Worker(argv, worker_env, cwd=str(place), output_prefix=output_prefix, first=first_code))
+            siblings = list(range(node * node_size, (node + 1) * node_size)) if ends_siblings else []
+            workers.append(
+                Worker(
+                    argv, worker_env, cwd=str(place), output_prefix=output_prefix, first=first_code, siblings=siblings
+                )
+            )
 
-        codes = self.server.run(workers, timeout_s)
+        codes = self.server.run(workers, timeout_s, after_exit=end_store_with_first_node)
         stderr = [(place / f"rank{rank}.err").read_text() for rank in range(n)]
         stdout = [(place / f"rank{rank}.out").read_text() for rank in range(n)]
         if code is not None:
@@ -259,7 +277,6 @@ def _torchrun_variables(rank: int, *, world_size: int, local_world_size: int, po
         "LOCAL_WORLD_SIZE": str(local_world_size),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(port),
-        "TORCHELASTIC_USE_AGENT_STORE": "True",
         "TORCHELASTIC_RESTART_COUNT": "0",
         "NCCL_HOSTID": f"host{node}",  # This makes NCCL treat each simulated node as a separate host.
     }

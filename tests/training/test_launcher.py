@@ -3,6 +3,7 @@
 import os
 import re
 import signal
+import socket
 import subprocess
 import sys
 import threading
@@ -20,7 +21,7 @@ from tests.support.faults.processes import CRASH, send_signal
 from tests.support.faults.speed import slow_forward
 from tests.support.faults.startup import break_imports_on_demand
 from tests.support.injection import NeverStruck, inject, inject_at_startup, replacing, require_strikes
-from tests.support.launcher import INFO_PREFIX
+from tests.support.launcher import INFO_PREFIX, wait_until
 
 
 def outlive_timeout():
@@ -71,6 +72,21 @@ def test_fault_happens_before_its_call(launcher):
     assert "Trained to step 7" in run.stderr[0]
     assert "Trained to step 8" not in run.stderr[0]
     assert run.metrics[0]["ms_per_step"] >= 40  # eight sequences
+
+
+def wait_for_end_of_store():
+    def has_ended():
+        with socket.socket() as probe:
+            return probe.connect_ex(("127.0.0.1", int(os.environ["MASTER_PORT"]))) != 0
+
+    wait_until(has_ended)
+
+
+@pytest.mark.extended
+def test_failing_worker_ends_its_siblings_and_their_store_but_no_other_node(launcher):
+    program = CRASH.on_rank(1) + inject(wait_for_end_of_store)
+    run = launcher.run_instead(program, n=4, nodes=2, ends_siblings=True)
+    assert run.codes == [-signal.SIGTERM, 137, 0, 0]
 
 
 def replace_a_method_of_diloco():
