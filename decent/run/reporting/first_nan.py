@@ -6,7 +6,8 @@ peers. An all-reduce spreads a NaN in a gradient at once, so islands can show on
 
 from collections.abc import Mapping, Sequence
 
-from decent.ranks.liveness import ExitReason, LossHistory, Report
+from decent.ranks.diagnosis import ExitReason, Report
+from decent.ranks.liveness import LossHistory
 from decent.ranks.store import name_ranks
 from decent.run.reporting.divergence import ExplosionAlarm
 
@@ -21,8 +22,8 @@ def find_first_ranks(reports: Mapping[int, Report], machine_names: Sequence[str]
     if len(reports) != len(machine_names):  # A rank that has not answered may have been earlier.
         return []
 
-    last_finite_step = min(report.step for report in reports.values())
-    earliest = [rank for rank in sorted(reports) if reports[rank].step == last_finite_step]
+    last_finite_step = min(report.last_finite_step for report in reports.values())
+    earliest = [rank for rank in sorted(reports) if reports[rank].last_finite_step == last_finite_step]
     if len(earliest) == len(reports) or not all(reports[rank].is_next_non_finite for rank in earliest):
         return []
 
@@ -40,4 +41,5 @@ def name_first_ranks(message: str, reports: Mapping[int, Report], machine_names:
     first = reports[ranks[0]]
     if first.reason is ExitReason.NON_FINITE_LOSS:  # That rank knows best which checkpoint is sound.
         message = first.message
-    return f"starting with {name_ranks(ranks)} on {machine_names[ranks[0]]} in step {first.step + 1}, {message}"
+    step = first.last_finite_step + 1
+    return f"starting with {name_ranks(ranks)} on {machine_names[ranks[0]]} in step {step}, {message}"

@@ -2,7 +2,7 @@
 
 import pytest
 
-from decent.ranks.liveness import ExitReason, Report
+from decent.ranks.diagnosis import ExitReason, Report
 from decent.run.reporting.first_nan import find_first_ranks
 
 DIED = Report(ExitReason.DIED)
@@ -28,6 +28,7 @@ CASES = {
     "a GPU has not read that step": ("ab", [finite_until(10), nan_in(13)], []),
     "it has read only the step before": ("ab", [finite_until(10), nan_in(11)], []),
     "a rank has died": ("abc", [DIED, nan_in(14), nan_in(13)], []),
+    "a finished rank reports no losses": ("ab", [Report.finished(20), nan_in(13)], []),
     "a rank has not answered": ("abc", [nan_in(14), nan_in(13)], []),
     "a collapsed loss scale": ("ab", [finite_until(52), finite_until(50, ExitReason.NON_FINITE_LOSS)], []),
 }
