@@ -12,11 +12,11 @@ import torch
 import torch.distributed as dist
 
 from decent import DecentDP, DiLoCo, World
-from decent.ranks import groups
+from decent.ranks import failed_start, groups
 from decent.ranks.liveness import Liveness, blame
 from tests.support.checkpoints import SAVING, run_in
 from tests.support.faults.peers import hear_nothing_from
-from tests.support.faults.processes import CRASH, create_file, raise_error, wait_for_file
+from tests.support.faults.processes import CRASH, create_file, raise_error, set_attribute, wait_for_file
 from tests.support.injection import inject
 
 pytestmark = [pytest.mark.extended, pytest.mark.fault]
@@ -120,7 +120,8 @@ def start_like_an_older_version():
 
 def test_rank_of_an_older_version_is_named_at_once(launcher):
     """It would never open the links on which newer ranks wait."""
-    run = launcher.run(n=2, first=inject(start_like_an_older_version).on_rank(1), timeout_s=30)
+    short_exit = inject(set_attribute, failed_start, "TIMEOUT_S", 0.5)  # It never confirms the cause either.
+    run = launcher.run(n=2, first=short_exit + inject(start_like_an_older_version).on_rank(1), timeout_s=30)
     assert run.codes == [2, 0], run.stderr
     assert "rank 1 runs another version" in run.stderr[0]
 
