@@ -7,6 +7,7 @@ import torch
 from torch import nn
 
 from decent import DiLoCo, World
+from decent.outer import blocking
 from decent.ranks.collectives import are_equal
 from tests.multirank.workers import bytes_received, in_workers
 
@@ -15,7 +16,7 @@ EVERY = 2
 LR = 0.7
 MOMENTUM = 0.9
 N_STEPS = 7
-SIZE = 70_000  # not a multiple of the quantization block
+SIZE = 200_000  # not a multiple of the quantization block
 
 
 def update(rank, step):
@@ -36,6 +37,7 @@ def train(model, until):
 @in_workers(N)
 def test_outer_steps_match_the_algorithm_in_the_paper():
     """Douillard et al. 2023, algorithm 1, with torch's SGD as the outer optimizer."""
+    blocking.SCRATCH_NUMEL = 2**17  # Like GPT-2, the model then takes several pieces.
     for dtype, atol in ((None, 1e-5), (torch.int8, 2e-2)):  # int8 quantizes each change twice.
         rank = World.from_env().rank
         torch.manual_seed(rank)  # DiLoCo must synchronize the initial weights.
