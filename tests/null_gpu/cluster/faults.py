@@ -10,8 +10,16 @@ REMOTE_ERROR = 6
 
 
 def fail_nccl(result, reason, *, is_async=False):
-    """Make NCCL's next call return an error. An asynchronous error instead stops the work of all calls."""
+    """Make NCCL's next call return an error. An asynchronous error instead fails its communicator after the call."""
     ctypes.CDLL(None).null_gpu_fail_nccl(result, reason.encode(), is_async)
+
+
+def crash_before_distinct_call(n):
+    """End this worker before the n-th of its calls from now on that differs from the earlier ones.
+
+    Calls differ in their communicator, kind, size, type or peer. Those that are launched as a group count as one.
+    """
+    ctypes.CDLL(None).null_gpu_crash_before_distinct_call(n)
 
 
 def use_tree_for(min_bytes, max_bytes):

@@ -4,7 +4,7 @@
 // outputs. As over NVLink, a task whose peer has died waits forever, unless its communicator is aborted.
 //
 // Like NCCL, it connects a ring, a tree or a peer at the first use, and blocks the host until the partners do so too.
-// A test can make a call fail on one rank.
+// It also refuses any call on a communicator that has failed. A test can make a call fail on one rank, or kill a rank.
 
 #include <unistd.h>
 
@@ -43,6 +43,7 @@ struct Communicator {
     std::map<string, int> n_calls;  // by lane: the collectives, the splits, or the messages from one rank to another
     std::atomic<int> n_pending = 0;
     std::atomic<bool> is_aborted = false;
+    std::atomic<Result> async_error = SUCCESS;  // After such an error, this rank's tasks never end.
 
     // Returns a name for the next call in a lane, which is the same on all ranks that take part in it.
     string next_key(const string& lane) { return name + ":" + lane + ":" + to_string(n_calls[lane]++); }
@@ -72,6 +73,7 @@ struct Call {
 
 thread_local int group_depth = 0;
 thread_local vector<Call> grouped_calls;
+thread_local Result group_error = SUCCESS;  // One refused call fails its whole group.
 thread_local bool is_interruptible = false;  // whether the program can go on while this thread is blocked
 
 // Between nodes, an all-reduce of this many bytes uses a tree. These are NCCL 2.30.7's limits on the paper's nodes.
@@ -80,13 +82,19 @@ size_t max_tree_bytes = 32767;
 
 // --- Failures ---
 
-std::atomic<Result> next_result = SUCCESS;   // of the next call that creates a communicator or launches a group
-std::atomic<Result> async_result = SUCCESS;  // After such an error, this rank's tasks never end.
+std::atomic<Result> next_result = SUCCESS;       // of the next call that creates a communicator or launches a group
+std::atomic<Result> next_async_error = SUCCESS;  // of the communicator that launches the next group
 std::atomic<const char*> last_error = "";
 
 Result fail(Result result, const char* reason) {
     last_error = reason;
     return result;
+}
+
+// A test breaks the network, and with it all communicators, by creating this file.
+Result find_error(const Communicator* communicator) {
+    bool is_network_broken = access(shared_path("network-is-broken").c_str(), F_OK) == 0;
+    return is_network_broken ? REMOTE_ERROR : communicator->async_error.load();
 }
 
 // --- The wire: one file for each call and seat ---
@@ -99,9 +107,9 @@ void post(const string& key, int seat, const string& bytes) {
     rename((path + "~").c_str(), path.c_str());
 }
 
-bool have_all_posted(const string& key, int n_seats) {
+bool have_all_posted(const string& key, int n_seats, int exempt_seat = -1) {
     for (int seat = 0; seat < n_seats; seat++) {
-        if (access(wire_path(key, seat).c_str(), F_OK)) return false;
+        if (seat != exempt_seat && access(wire_path(key, seat).c_str(), F_OK)) return false;
     }
     return true;
 }
@@ -269,7 +277,7 @@ void launch(vector<Call> calls) {
     communicator->n_pending++;
     enqueue(stream, [=, has_posted = false]() mutable {
         if (!communicator->is_aborted) {
-            if (async_result) return false;
+            if (communicator->async_error) return false;
             if (!std::exchange(has_posted, true)) {
                 for (auto& call : calls) post(call.key, call.seat(), string((char*)call.input, call.input_bytes()));
             }
@@ -283,11 +291,46 @@ void launch(vector<Call> calls) {
     });
 }
 
+// --- Killing a worker ---
+
+size_t fatal_call = 0;  // the number of the distinct call before which this worker dies, or 0
+std::set<string> distinct_calls;
+
+// Returns what tells a group of calls from others: its communicator, and each call's kind, size, type and peer.
+string identify(const vector<Call>& calls) {
+    string text = calls[0].communicator->name;
+    for (const Call& call : calls) {
+        text += " " + call.kind + " " + to_string(call.count) + "x" + to_string(call.type);
+        text += " with " + to_string(call.peer);
+    }
+    return text;
+}
+
+// The worker dies only once its partners' GPUs are in the call, so that they cannot avoid it.
+void die_if_fatal(const vector<Call>& calls) {
+    if (!fatal_call) return;
+
+    distinct_calls.insert(identify(calls));
+    if (distinct_calls.size() < fatal_call) return;
+
+    const Call& call = calls[0];
+    block([&] { return have_all_posted(call.key, call.n_seats(), call.seat()); });
+    fprintf(stderr, "killed before %s\n", identify(calls).c_str());
+    _exit(137);
+}
+
+// --- Groups of calls ---
+
 Result launch_unless_in_group() {
-    if (group_depth || grouped_calls.empty()) return SUCCESS;
+    if (group_depth) return SUCCESS;
 
     vector<Call> calls = std::exchange(grouped_calls, {});
+    if (Result error = std::exchange(group_error, SUCCESS)) return error;
+    if (calls.empty()) return SUCCESS;
+
     if (Result result = next_result.exchange(SUCCESS)) return result;
+    if (Result error = next_async_error.exchange(SUCCESS)) calls[0].communicator->async_error = error;
+    die_if_fatal(calls);
 
     connect(calls);
     launch(calls);
@@ -295,6 +338,11 @@ Result launch_unless_in_group() {
 }
 
 Result add(Call call) {
+    if (Result error = find_error(call.communicator)) {
+        if (group_depth) group_error = error;
+        return error;
+    }
+
     string lane = "all";
     if (call.kind == "send") lane = name_lane(call.communicator->rank, call.peer);
     if (call.kind == "receive") lane = name_lane(call.peer, call.communicator->rank);
@@ -319,8 +367,10 @@ void null_gpu_use_tree_for(size_t min_bytes, size_t max_bytes) {
 
 // Makes this rank's next call return an error, or else its work stop with one, as when a thread of NCCL fails.
 void null_gpu_fail_nccl(Result result, const char* reason, bool is_async) {
-    (is_async ? async_result : next_result) = fail(result, strdup(reason));
+    (is_async ? next_async_error : next_result) = fail(result, strdup(reason));
 }
+
+void null_gpu_crash_before_distinct_call(int n) { fatal_call = n; }
 
 // --- NCCL's functions ---
 
@@ -337,6 +387,8 @@ Result ncclCommInitRankConfig(Communicator** communicator, int size, UniqueId id
 
 // The ranks of one color form a communicator, in the order of their keys. Those with a negative color get none.
 Result ncclCommSplit(Communicator* parent, int color, int key, Communicator** communicator, void*) {
+    if (Result error = find_error(parent)) return error;
+
     string name = parent->next_key("split");
     vector<string> wishes = meet(name, parent->rank, parent->size, to_string(color) + " " + to_string(key));
 
@@ -381,9 +433,8 @@ Result ncclCommUserRank(Communicator* communicator, int* rank) {
     return SUCCESS;
 }
 
-// A test breaks the network by creating this file.
-Result ncclCommGetAsyncError(Communicator*, Result* error) {
-    *error = access(shared_path("network-is-broken").c_str(), F_OK) ? async_result.load() : REMOTE_ERROR;
+Result ncclCommGetAsyncError(Communicator* communicator, Result* error) {
+    *error = find_error(communicator);
     return SUCCESS;
 }
 
