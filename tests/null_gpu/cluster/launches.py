@@ -2,6 +2,7 @@
 
 import ctypes
 import functools
+import json
 import shutil
 from typing import NamedTuple
 
@@ -91,6 +92,12 @@ def launch(
 def launch_on_cpus(launcher, config, *overrides, n=4, nodes=1, first=NOTHING):
     """Return a reference run. Tests with the same arguments share it, so they must not modify it."""
     return launch(launcher, launcher.place(), config, *overrides, n=n, nodes=nodes, gpus=0, first=first)
+
+
+def read_printed(output):
+    """Return the value that a worker has printed. With torch 2.10, gloo prints lines of its own around it."""
+    [line] = [line for line in output.splitlines() if line and not line.startswith("[Gloo]")]
+    return json.loads(line)
 
 
 def sum_in_rank_order():
