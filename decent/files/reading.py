@@ -31,7 +31,7 @@ _may_retry = ContextVar("may_retry", default=True)
 
 def read_with_retries(path: Path, read: Callable[[Path], T]) -> T:
     """Return read(path), which is repeated after an error that may pass. An OSError that is raised names its file."""
-    pauses_s = list(RETRY_PAUSES_S) if _may_retry.get() else []
+    pauses_s = list(RETRY_PAUSES_S) if may_retry() else []
     while True:
         try:
             return read(path)
@@ -45,12 +45,17 @@ def read_with_retries(path: Path, read: Callable[[Path], T]) -> T:
 
 @contextmanager
 def without_retries() -> Generator[None]:
-    """Make this thread's reads raise their first error, for code that only looks, or that will look again later."""
+    """Make this thread's reads and writes raise their first error, for code that only looks, or will try again."""
     token = _may_retry.set(False)
     try:
         yield
     finally:
         _may_retry.reset(token)
+
+
+def may_retry() -> bool:
+    """Return whether this thread is outside without_retries()."""
+    return _may_retry.get()
 
 
 def read_bytes(path: Path) -> bytes:

@@ -14,12 +14,15 @@ class Room:
 
     Args:
         remove_older: removes one older checkpoint, and returns whether any could give way.
+
+    Attributes:
+        n_pauses: how many of the pauses have passed.
     """
 
     def __init__(self, remove_older: Callable[[], bool]) -> None:
+        self.n_pauses = 0
         self._remove_older = remove_older
         self._has_removed = False
-        self._pauses_s = list(RELEASE_PAUSES_S)
 
     def note_removal(self) -> None:
         """Record that the save has removed files, whose room is worth waiting for."""
@@ -32,7 +35,8 @@ class Room:
             self.note_removal()
             return True
 
-        if self._has_removed and self._pauses_s:
-            time.sleep(self._pauses_s.pop(0))
+        if self._has_removed and self.n_pauses < len(RELEASE_PAUSES_S):
+            time.sleep(RELEASE_PAUSES_S[self.n_pauses])
+            self.n_pauses += 1
             return True
         return False

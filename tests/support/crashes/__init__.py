@@ -4,5 +4,6 @@ ranks.py       threads that play the ranks, one at a time
 recorder.py    records their file operations, and makes chosen ones fail
 states.py      what a kill or a power cut leaves after each operation
 saves.py       one save or one resume of these ranks, on given disks
-sweep.py       all of that together, and the invariants
+deadline.py    the invariants of the save that follows a signal
+sweep.py       all of that together, and the other invariants
 """

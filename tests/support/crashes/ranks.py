@@ -11,13 +11,20 @@ class Hang(Exception):
 
 
 class RankThread(threading.Thread):
-    """A rank. `result` is what its function has returned or raised, and `message` what it sends while it waits."""
+    """A rank.
+
+    Attributes:
+        result: what its function has returned or raised.
+        message: what it sends while it waits.
+        paused_s: its clock, which only pauses advance: its own, and those that it waits for in a collective.
+    """
 
     def __init__(self, rank, function):
         super().__init__(daemon=True)
         self.rank = rank
         self.result = None
         self.message = None
+        self.paused_s = 0
         self._function = function
         self._answer = None
         self._may_run = threading.Semaphore(0)
@@ -70,7 +77,9 @@ def run_ranks(function, order):
     running = list(order)
     while running:
         messages = [thread.message for thread in threads]
+        paused_s = max(thread.paused_s for thread in threads)
         for rank in running:
+            threads[rank].paused_s = paused_s
             threads[rank].advance(messages)
         running = [rank for rank in order if threads[rank].message is not None]
     return [thread.result for thread in threads]

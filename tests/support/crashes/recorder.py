@@ -8,8 +8,11 @@ import errno
 import io
 import os
 import re
+import threading
+import time
 from collections import Counter
 from contextlib import contextmanager
+from enum import Enum, auto
 from typing import NamedTuple
 
 import pytest
@@ -29,6 +32,7 @@ class Operation(NamedTuple):
     source: str = ""  # of a rename or a link
     data: bytes = b""
     has_failed: bool = False
+    paused_s: float = 0  # the rank's clock
 
     @property
     def key(self):
@@ -40,10 +44,18 @@ class Operation(NamedTuple):
         return self.path.partition("/")[0]
 
 
+class Extent(Enum):
+    """What fails from a fault on."""
+
+    ONCE = auto()  # only that operation
+    WRITES = auto()  # all writes to its disk. If that is full, it can still remove files.
+    NODE = auto()  # all operations of its node, also reads, as if the node's disk or mount had died
+
+
 class Fault(NamedTuple):
     key: tuple  # of the first operation that fails
     error_number: int
-    lasts: bool = False  # The disk's later writes fail too. If it is full, it can still remove files.
+    extent: Extent = Extent.ONCE
 
 
 class Limits(NamedTuple):
@@ -62,11 +74,11 @@ def list_faults(operations):
         if operation.kind == "log":
             continue
 
-        faults.append(Fault(operation.key, errno.EIO))
+        faults += [Fault(operation.key, errno.EIO, extent) for extent in (Extent.ONCE, Extent.NODE)]
         if operation.kind not in READS:
-            faults.append(Fault(operation.key, errno.EIO, lasts=True))
+            faults.append(Fault(operation.key, errno.EIO, Extent.WRITES))
         if operation.kind in TAKE_ROOM:
-            faults += [Fault(operation.key, DISK_FULL[position % 2], lasts) for lasts in (False, True)]
+            faults += [Fault(operation.key, DISK_FULL[position % 2], extent) for extent in (Extent.ONCE, Extent.WRITES)]
     return faults
 
 
@@ -75,17 +87,18 @@ class Recorder:
 
     Attributes:
         operations: in their order.
-        pauses_s: the arguments of sleep().
+        pauses_s: of all ranks. They only advance the ranks' clocks.
     """
 
-    def __init__(self, root, limits, fault=None):
+    def __init__(self, root, limits, fault, *, ranks_per_node):
         self.operations = []
         self.pauses_s = []
         self._root = f"{root}/"
         self._limits = limits
         self._fault = fault
+        self._ranks_per_node = ranks_per_node
         self._counts = Counter()
-        self._broken_disk = None
+        self._struck = None  # the first operation that has failed
         self._paths_by_descriptor = {}
         self._unreleased = []  # as (disk, bytes, the time of their release)
         self._is_busy = False
@@ -98,6 +111,7 @@ class Recorder:
             patch.setattr(io, "open", open_file)
             patch.setattr(os, "open", self._wrap_os_open(os.open))
             patch.setattr(os, "fsync", self._fsync)
+            patch.setattr(time, "sleep", self._wrap_sleep(time.sleep))
 
             kinds = {"listdir": "list", "scandir": "list", "lstat": "stat", "replace": "rename"}
             for name in ("stat", "mkdir", "rmdir", "unlink", "link", "rename", *kinds):
@@ -107,12 +121,9 @@ class Recorder:
     def log(self, line):
         self.operations.append(Operation(current_rank(), "log", line))
 
-    def sleep(self, pause_s):
-        self.pauses_s.append(pause_s)
-
     def perform(self, kind, path, action, **details):
         """Record an operation, and return action() unless a fault or a limit refuses it."""
-        operation = Operation(current_rank(), kind, path, **details)
+        operation = Operation(current_rank(), kind, path, paused_s=_read_clock(), **details)
         number = self._counts[operation.key]
         self._counts[operation.key] += 1
         operation = operation._replace(number=number)
@@ -138,13 +149,17 @@ class Recorder:
     def _strike(self, operation):
         fault = self._fault
         if fault and operation.key == fault.key:
-            self._broken_disk = operation.disk if fault.lasts else None
+            self._struck = operation
             return fault.error_number
+        return fault.error_number if self._struck and self._still_fails(operation) else None
 
-        is_write_to_broken_disk = operation.disk == self._broken_disk and operation.kind not in READS
-        if is_write_to_broken_disk and (fault.error_number not in DISK_FULL or operation.kind in TAKE_ROOM):
-            return fault.error_number
-        return None
+    def _still_fails(self, operation):
+        fault = self._fault
+        if fault.extent is Extent.NODE:
+            return operation.rank // self._ranks_per_node == self._struck.rank // self._ranks_per_node
+
+        is_refused = operation.kind in TAKE_ROOM if fault.error_number in DISK_FULL else operation.kind not in READS
+        return fault.extent is Extent.WRITES and operation.disk == self._struck.disk and is_refused
 
     def _check_limits(self, operation):
         limits = self._limits
@@ -162,7 +177,7 @@ class Recorder:
         """Return what counts toward a disk's quota. Hard links to one file count once."""
         paths = (f"{directory}/{name}" for directory, _, names in os.walk(self._root + disk) for name in names)
         sizes = {status.st_ino: status.st_size for status in map(os.stat, paths)}
-        now_s = sum(self.pauses_s)
+        now_s = _read_clock()
         unreleased = (n_bytes for other, n_bytes, until_s in self._unreleased if other == disk and now_s < until_s)
         return sum(sizes.values()) + sum(unreleased)
 
@@ -175,7 +190,7 @@ class Recorder:
         bytes_before = self._count_bytes(operation.disk)
         yield
         freed_bytes = bytes_before - self._count_bytes(operation.disk)
-        self._unreleased.append((operation.disk, freed_bytes, sum(self.pauses_s) + self._limits.release_s))
+        self._unreleased.append((operation.disk, freed_bytes, _read_clock() + self._limits.release_s))
 
     # --- Python's functions ---
 
@@ -224,8 +239,22 @@ class Recorder:
 
         return open_descriptor
 
+    def _wrap_sleep(self, original):
+        def sleep(pause_s):
+            if current_rank() is None:
+                original(pause_s)
+            else:
+                self.pauses_s.append(pause_s)
+                threading.current_thread().paused_s += pause_s
+
+        return sleep
+
     def _fsync(self, descriptor):
         self.perform("fsync", self._paths_by_descriptor[descriptor], lambda: None)  # Only states.py needs it.
+
+
+def _read_clock():
+    return threading.current_thread().paused_s
 
 
 class _RecordedFile(io.FileIO):

@@ -4,6 +4,7 @@ import re
 from collections import Counter
 
 from decent.run.checkpoint.format import checkpoint_name
+from tests.support.crashes.deadline import check_deadline, measure_pauses_s
 from tests.support.crashes.recorder import list_faults
 from tests.support.crashes.saves import PERMANENT_EVERY, Resume
 from tests.support.crashes.states import Disks
@@ -17,11 +18,13 @@ class Sweep:
     Attributes:
         violations: for each invariant that was broken, a description of the first place.
         n_states: how many states have been judged, by the kind of crash.
+        longest_pauses_s: the longest sum of pauses before a disk's first complete state, if the save follows a signal.
     """
 
     def __init__(self, bench, cluster, state, save):
         self.violations = {}
         self.n_states = Counter()
+        self.longest_pauses_s = 0
         self._bench = bench
         self._cluster = cluster
         self._initial = state
@@ -33,15 +36,16 @@ class Sweep:
 
     def crash_everywhere(self):
         """Try a kill and the power cuts after every operation."""
-        self._try(fault=None)
+        self.try_fault(None)
 
     def fail_everywhere(self):
         """Make every operation fail in several ways, and try a kill after each of the operations that follow."""
         undisturbed = self._bench.save(self._cluster, self._initial, self._save)
         for fault in list_faults(undisturbed.operations):
-            self._try(fault)
+            self.try_fault(fault)
 
-    def _try(self, fault):
+    def try_fault(self, fault):
+        """Save with one fault or with None, and judge that save."""
         saved = self._bench.save(self._cluster, self._initial, self._save, fault)
         keys = [operation.key for operation in saved.operations]
         first_position = keys.index(fault.key) if fault else 0  # This also proves that the fault has struck.
@@ -65,6 +69,10 @@ class Sweep:
 
         self._judge("end", saved.state, reports, place=f"{fault}")
         self._note(self._check_results(saved), place=f"{fault}: {saved.results}")
+
+        if self._save.is_stop:
+            self._note(check_deadline(self._cluster, self._save, fault, saved.operations), place=f"{fault}")
+            self.longest_pauses_s = max(self.longest_pauses_s, measure_pauses_s(self._save.step, saved.operations))
 
     def _judge(self, kind, state, reports, *, place):
         self.n_states[kind] += 1

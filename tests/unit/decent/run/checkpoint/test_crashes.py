@@ -1,6 +1,6 @@
 """A kill, a power cut and an error at every file operation of a save.
 
-tests/support/crashes/sweep.py has the invariants.
+sweep.py and deadline.py in tests/support/crashes/ have the invariants.
 """
 
 import itertools

@@ -9,7 +9,7 @@ from decent.errors import SetupError
 from decent.run.checkpoint.space import Sizes
 from decent.run.checkpoint.writer import CheckpointWriter
 from tests.support.crashes.ranks import run_ranks
-from tests.support.crashes.recorder import Fault, Limits
+from tests.support.crashes.recorder import Extent, Fault, Limits
 from tests.support.crashes.saves import ENDED, Cluster, Save, open_bench, room_for
 from tests.support.faults.reads import failing_reads
 
@@ -96,7 +96,7 @@ def test_whole_checkpoint_waits_for_the_room_of_a_replaced_emergency_checkpoint(
 def test_file_moves_only_once_all_disks_have_their_index(bench):
     cluster = Cluster("decentdp", "ab", ranks_per_node=2)
     save = Save(9, is_stop=True, limits=Limits(room_for(2.5), has_links=False))
-    no_index = Fault((2, "create", "b/run/checkpoint/step-000000009/.index.json.tmp", 0), errno.EIO, lasts=True)
+    no_index = Fault((2, "create", "b/run/checkpoint/step-000000009/.index.json.tmp", 0), errno.EIO, Extent.WRITES)
     saved = bench.save(cluster, cluster.empty_state(), save, no_index)
 
     assert saved.names == ["a/9-left", "b/9-left"]
