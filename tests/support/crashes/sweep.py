@@ -99,7 +99,7 @@ class Sweep:
 
     def _check_results(self, saved):
         if any(isinstance(result, Exception) for result in saved.results):
-            yield "a rank hangs, or an error escapes from its writer"
+            yield "a rank hangs, or an error escapes from its save"
             return
 
         resume = self._bench.resume(self._cluster, saved.state)

@@ -14,7 +14,7 @@ import pytest
 from decent.files import atomic, reading
 from decent.run.checkpoint import retention, writer
 from decent.run.checkpoint.format import checkpoint_name
-from decent.run.checkpoint.writer import CheckpointWriter
+from decent.run.checkpoint.writer import CheckpointSaver
 from tests.support.crashes.deadline import LATE_STATE, LONG_PAUSES
 from tests.support.crashes.recorder import Extent, Fault, Limits
 from tests.support.crashes.saves import Cluster, Save, open_bench, room_for
@@ -67,13 +67,13 @@ def node_dies(rank, kind, path):
 
 
 def skip_early_state_after_a_save(patch):
-    finish = CheckpointWriter._finish
+    finish = CheckpointSaver._finish
 
     def finish_and_count_as_small(self, save):
         finish(self, save)
         self._n_states_on_disk = 1
 
-    patch.setattr(CheckpointWriter, "_finish", finish_and_count_as_small)
+    patch.setattr(CheckpointSaver, "_finish", finish_and_count_as_small)
 
 
 def nest_retries(patch):
@@ -85,7 +85,7 @@ def give_up_removing_at_once(patch):
 
 
 def share_no_pauses(patch):
-    patch.setattr(CheckpointWriter, "_share_pauses", lambda self, save: None)
+    patch.setattr(CheckpointSaver, "_share_pauses", lambda self, save: None)
 
 
 def retry_after_a_lasting_error(patch):

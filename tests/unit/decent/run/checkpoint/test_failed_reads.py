@@ -15,7 +15,7 @@ from tests.support.faults.reads import NthRead, failing_reads
 REMOVALS = {
     "obsolete": lambda folder: retention.remove_obsolete(folder, 7, n_keep=1),
     "expendable": lambda folder: retention.remove_expendable(folder, 7, Config(), loss_is_elevated=False),
-    "replaced": lambda folder: retention.remove_replaced_states(folder, 7),
+    "replaced": lambda folder: retention.remove_replaced_emergencies(folder, 7),
     "unfinished": storage.remove_unfinished,
 }
 

@@ -11,7 +11,7 @@ from decent.run.checkpoint.retention import (
     select_expendable,
     select_newest_shared,
     select_obsolete,
-    select_replaced_states,
+    select_replaced_emergencies,
 )
 
 
@@ -69,7 +69,7 @@ def test_single_states_leave_the_newest_the_last_sound_and_the_permanent_ones(ki
 
     on_disk = [whole]
     for state in states:
-        replaced = select_replaced_states([*on_disk, state])
+        replaced = select_replaced_emergencies([*on_disk, state])
         on_disk = [candidate for candidate in [*on_disk, state] if candidate.name not in replaced]
 
     last_sound = [state for state in states if not state.loss_is_elevated][-1:]

@@ -1,4 +1,4 @@
-"""The writer on disks that refuse a node, free room late, or fail at a chosen place. Threads play the ranks."""
+"""CheckpointSaver on disks that refuse a node, free room late, or fail at a chosen place. Threads play the ranks."""
 
 import errno
 
@@ -7,7 +7,7 @@ import pytest
 from config import Config
 from decent.errors import SetupError
 from decent.run.checkpoint.space import Sizes
-from decent.run.checkpoint.writer import CheckpointWriter
+from decent.run.checkpoint.writer import CheckpointSaver
 from tests.support.crashes.ranks import run_ranks
 from tests.support.crashes.recorder import Extent, Fault, Limits
 from tests.support.crashes.saves import ENDED, Cluster, Save, open_bench, room_for
@@ -111,9 +111,9 @@ def test_no_rank_ends_its_save_before_the_writer_has_left_the_disk(bench):
 
 
 def test_directory_that_cannot_be_listed_ends_the_start_on_all_ranks(tmp_path):
-    def open_writer(rank):
-        CheckpointWriter(tmp_path, GOSSIP.world_of(rank), Config()).open(0, Sizes(0, 0), starts_from_whole=False)
+    def open_saver(rank):
+        CheckpointSaver(tmp_path, GOSSIP.world_of(rank), Config()).open(0, Sizes(0, 0), starts_from_whole=False)
 
     with failing_reads(lambda operation, path: operation == "list"):
-        errors = run_ranks(open_writer, range(GOSSIP.world_size))
+        errors = run_ranks(open_saver, range(GOSSIP.world_size))
     assert all(isinstance(error, SetupError) and str(tmp_path) in str(error) for error in errors)
