@@ -2,7 +2,7 @@
 
 from typing import NamedTuple
 
-from decent.topology import SIGN_GROUP
+from decent.topology import SIGN_GROUP, Topology, naming_round
 
 
 class CodecFacts(NamedTuple):
@@ -48,6 +48,26 @@ CODECS = {
     # It chooses between int8 and int1, so it may need the traffic of the one, or the memory of the other.
     "auto": _INT1._replace(bytes_per_value=_INT8.bytes_per_value),
 }
+
+
+def resolve_codec(name: str, topology: Topology) -> str:
+    """Return what a name in CODECS means on a topology. Raises a ValueError if its general rounds cannot send that."""
+    if name == "auto" and topology.general_rounds:
+        return "bfloat16"
+    if CODECS[name].is_stateful:
+        require_no_general_round(topology, name)
+    return name
+
+
+def require_no_general_round(topology: Topology, comm_dtype: object) -> None:
+    """Raise a ValueError if a topology has a general round, which a codec with a state or a handshake cannot send."""
+    if topology.general_rounds:
+        with naming_round(topology.name, min(topology.general_rounds)):
+            raise ValueError(
+                f'comm_dtype = "{comm_dtype}" needs disjoint groups with equal weights, which this round does not '
+                'have: use "bfloat16" or "float32"'
+            )
+
 
 # Streaming DiLoCo always sends int2, so that is not a value of comm_dtype.
 INT2_GROUP = 256  # values that share a scale

@@ -62,8 +62,9 @@ def add_codecs(root):
 
 
 def add_topology(root):
-    insert(root / "decent/topology.py", STAR, before="# To add a topology")
-    insert(root / "decent/topology.py", '    "star": _star,\n', before='    "complete": _complete')
+    [entry] = re.findall(r'`("static-ring": .*?)`', GUIDE)
+    insert(root / "decent/topology.py", STAR + code_after(GUIDE, "### Topologies"), before="# To add a topology")
+    insert(root / "decent/topology.py", f'    "star": _star,\n    {entry},\n', before='    "complete": _complete')
 
 
 def add_optimizer(root):
@@ -128,6 +129,7 @@ def plain(checkout):
         pytest.param("train.py", ["train.comm_dtype=grid"], id="codec"),
         pytest.param("train.py", ["train.comm_dtype=sparse"], id="sparse codec"),
         pytest.param("train.py", ["train.topology=star"], id="topology"),
+        pytest.param("train.py", ["train.topology=static-ring"], id="mixing matrix"),
         pytest.param("train.py", ["train.optim.name=signum", "train.optim.accum_steps=None"], id="optimizer"),
         pytest.param("lazy.py", [], id="mixing rule"),
         pytest.param("train.py", ["train.backend=local_sgd"], id="backend"),
@@ -150,6 +152,17 @@ def test_codec_is_used_whatever_its_name(checkout, plain):
     for run in runs:
         assert run.losses == runs[0].losses
         assert run.metrics[-1]["sent_bytes_per_step"] == plain.metrics[-1]["sent_bytes_per_step"] / 2
+
+
+def test_static_ring_sends_to_both_neighbors_in_any_codec_without_state(checkout, plain):
+    ring = "train.topology=static-ring"
+    for name in ("auto", "grid", "sparse"):  # Each takes half the bytes of float32.
+        run = checkout.train(ring, f"train.comm_dtype={name}")
+        assert run.metrics[-1]["sent_bytes_per_step"] == plain.metrics[-1]["sent_bytes_per_step"]
+        assert f"sends {name.replace('auto', 'bfloat16')}" in run.stderr[0]
+
+    assert '"bfloat16"' in checkout.train(ring, "train.comm_dtype=int8", code=2).error_line()
+    assert "equal" in checkout.train(ring, "train.shares=[1,1,1,2]", code=2).error_line()
 
 
 def test_codec_without_a_case_in_the_factory_is_refused(checkout):

@@ -35,6 +35,8 @@ def test_every_mixing_matrix_keeps_the_mean(topology, step, data):
     """With unequal batch sizes, this is the weighted mean. With equal ones, the matrix is doubly stochastic."""
     n = topology.world_size
     shares = data.draw(st.just(()) | st.lists(st.integers(1, 99), min_size=n, max_size=n).map(tuple))
+    if topology.general_rounds:  # They take only equal batch sizes.
+        shares = ()
     topology = replace(topology, shares=shares)
     w, counts = topology.matrix(step), np.array(shares or [1] * n)
     assert w.shape == (n, n)
@@ -68,11 +70,11 @@ def is_directed(topology):
 
 
 @given(topologies(), st.integers(0, 100))
-def test_rounds_are_disjoint_groups_unless_directed(topology, step):
+def test_rounds_are_disjoint_groups_unless_directed_or_general(topology, step):
     ranks = range(topology.world_size)
     groups = [topology.group(step, rank) for rank in ranks]
     assert all(rank in group and list(group) == sorted(set(group)) for rank, group in enumerate(groups))
-    if not is_directed(topology):
+    if not is_directed(topology) and not topology.is_general(step):
         assert sorted(rank for group in set(groups) for rank in group) == list(ranks)
 
 

@@ -4,10 +4,11 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from matplotlib.patches import Polygon
+from matplotlib.patches import FancyArrowPatch, Polygon
 
 from decent import build_topology
 from scripts import topology as script
+from tests.support.graphs import directed_graph, static_ring
 
 pytestmark = pytest.mark.extended
 
@@ -19,7 +20,32 @@ def test_each_hull_holds_one_group(name):
         workers = np.asarray(ax.lines[-1].get_xydata())
         hulls = [patch.get_path() for patch in ax.patches if isinstance(patch, Polygon)]
         held = {tuple(hull.contains_points(workers).nonzero()[0].tolist()) for hull in hulls}
-        assert held == {topology.group(step, rank) for rank in range(16)}
+        assert held == (set() if topology.is_general(step) else set(topology.rounds[step]))
+
+
+def test_general_round_has_a_line_per_pair_of_edges_and_an_arrow_per_other_edge():
+    ring, directed = script.draw([build_topology(graph(8), 8, 4) for graph in (static_ring, directed_graph)]).axes
+    assert sorted(line.get_color() for line in ring.lines[:-1]) == [script.BLUE] * 6 + [script.RED] * 2
+    assert sum(isinstance(patch, FancyArrowPatch) for patch in directed.patches) == 16
+
+
+@pytest.mark.parametrize(
+    ("graph", "island_size", "copies"),
+    [
+        (static_ring, 1, 2),
+        (static_ring, 4, 2),
+        (static_ring, 8, 1 / 2 + 7 / 8 + 7 / 4),  # half of one edge, and the island's all-gather and gradients
+        (directed_graph, 1, 3),
+        (lambda n, *_: [[[rank, rank ^ 1, (rank + 4) % n, (rank - 4) % n] for rank in range(n)]], 1, 8),
+        (lambda n, *_: [[range(rank % 2, n, 2) for rank in range(n)]], 1, 2 * 7 / 4),  # two all-reduces among eight
+    ],
+)
+def test_nic_carries_one_model_per_edge_that_leaves_its_node(request, monkeypatch, capsys, graph, island_size, copies):
+    name = request.node.name  # The runtime model caches its plans by name.
+    monkeypatch.setitem(script.TOPOLOGIES, name, graph)
+    monkeypatch.chdir(request.getfixturevalue("tmp_path"))
+    assert script.main([name, "--island-size", str(island_size)]) == 0
+    assert f"each NIC sends {copies:.2f} x" in capsys.readouterr().out
 
 
 def test_red_lines_are_what_crosses_between_nodes():

@@ -15,7 +15,8 @@ from decent.topology import BLOCK, TOPOLOGIES, plan_group
 
 WORLDS = [("exp", 2, 2), ("exp", 8, 8), ("exp", 3, 3), ("exp", 6, 2), ("ring", 3, 3), ("ring", 8, 8)]
 WORLDS += [("alternating-exp-ring", *nodes) for nodes in ((4, 1), (8, 2), (6, 1), (6, 2), (9, 3), (10, 2))]
-WORLDS += [("exp", 16, 4), *((name, 8, 4) for name in TOPOLOGIES if name != "complete")]
+WORLDS += [("exp", 16, 4)]
+WORLDS += [(name, 8, 4) for name in TOPOLOGIES if name != "complete" and not build_topology(name, 8, 4).general_rounds]
 
 
 @st.composite

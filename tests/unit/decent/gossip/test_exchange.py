@@ -14,6 +14,7 @@ from decent import build_topology
 from decent.codecs.base import INT1
 from decent.gossip import exchange
 from decent.transport import channel, host_memory
+from tests.support.graphs import static_ring
 
 NO_KERNEL = r"prim|profiler|empty|recv"  # NCCL fuses a receive and a send into one kernel.
 
@@ -39,7 +40,12 @@ class InlineThread:
 @pytest.mark.extended
 @pytest.mark.parametrize(
     ("name", "nodes", "local", "comm_dtype"),
-    [("exp", 6, 1, torch.int8), ("alternating-exp-ring", 2, 4, torch.int8), ("alternating-exp-ring", 2, 4, INT1)],
+    [
+        (static_ring(6), 6, 1, torch.bfloat16),
+        ("exp", 6, 1, torch.int8),
+        ("alternating-exp-ring", 2, 4, torch.int8),
+        ("alternating-exp-ring", 2, 4, INT1),
+    ],
 )
 def test_exchange_of_the_largest_gpt2_fits_in_the_kernel_queue(monkeypatch, name, nodes, local, comm_dtype):
     """The queue holds about 1,000 kernels. With more, the next forward pass would have to wait."""

@@ -1,0 +1,123 @@
+"""How a user may write a round. gossip/test_plans_of_matrices.py holds the plans to its matrix."""
+
+from fractions import Fraction
+
+import numpy as np
+import pytest
+import torch
+from torch import nn
+
+from decent import build_topology
+from decent.codecs.factory import require_sendable
+from decent.codecs.facts import resolve_codec
+from decent.rounds import is_matrices
+from decent.simulate import mixing
+from decent.topology import TOPOLOGIES, plan_group
+from tests.support.graphs import matrix_of, mixed_period, shift, static_ring
+
+[RING] = static_ring(4)
+RING_GROUPS = [[3, 0, 1], [0, 1, 2], [1, 2, 3], [2, 3, 0]]
+STAR = [[0, 1, 2, 3], [0, 1], [0, 2], [0, 3]]
+
+
+@pytest.mark.parametrize(
+    "given",
+    [
+        RING,
+        [RING],
+        RING[None],
+        RING.tolist(),
+        list(RING),
+        torch.tensor(RING, dtype=torch.float32, requires_grad=True),
+        [torch.tensor(RING)],
+        [[Fraction(1, 3) if weight else 0 for weight in row] for row in RING],
+        np.where(RING, RING, -1e-9),
+        RING + 1e-17,
+        RING_GROUPS,
+        np.array([RING_GROUPS]),
+        torch.tensor(RING_GROUPS),
+        [[np.int32(rank - 1), np.int64(rank), (rank + 1) % 4] for rank in range(4)],
+        [set(group) for group in RING_GROUPS],
+    ],
+)
+def test_all_spellings_of_a_round_are_the_same_as_an_argument_and_from_a_function(monkeypatch, given):
+    monkeypatch.setitem(TOPOLOGIES, "mine", lambda *_: given)
+    for name, topology in (("matrix", build_topology(given, 4, 2)), ("mine", build_topology("mine", 4, 2))):
+        assert topology.name == name
+        assert topology.rounds == (((0, 1, 3), (0, 1, 2), (1, 2, 3), (0, 2, 3)),)
+        assert {type(rank) for group in topology.rounds[0] for rank in group} == {int}
+        np.testing.assert_allclose(topology.matrix(0), RING, rtol=0, atol=1e-7)
+    assert "matrix" not in TOPOLOGIES
+
+
+@pytest.mark.parametrize("device_ids", [0, [0], [0, 1], [], ["cuda:0"], [torch.device("cpu")], torch.device("cpu")])
+def test_device_ids_are_no_matrix(device_ids):
+    assert not is_matrices(device_ids)
+
+
+@pytest.mark.parametrize("weight", [0.33, 0.34, 0.98 / 3])
+def test_diagonal_takes_the_remainder_of_typed_decimals(weight):
+    w = build_topology(np.where(RING, weight, 0), 4, 4).matrix(0)
+    np.testing.assert_allclose(w, weight * (shift(4, 1) + shift(4, -1)) + (1 - 2 * weight) * np.eye(4), atol=1e-15)
+
+
+def test_worker_without_a_weight_of_its_own_is_still_in_its_group():
+    for given in (shift(3, 1), [[1], [2], [0]]):
+        topology = build_topology(given, 3, 3)
+        assert (topology.group(0, 2), topology.weights(0, 2).tolist()) == ((0, 2), [1, 0])
+
+
+def test_only_the_rounds_that_need_it_take_the_general_plan():
+    topology = build_topology(mixed_period(4), 4, 2)
+    kinds = [plan_group(topology, round_, 3).kind for round_ in range(topology.period)]
+    assert kinds == ["neighbors", "pair", "neighbors", "two_nodes", "stay"]
+
+
+@pytest.mark.parametrize(
+    ("round_", "message"),
+    [
+        (0.97 * RING, "row 0 .* 0.97,"),
+        (np.where(RING, np.nan, 0), "row 0 .* nan,"),
+        (matrix_of(STAR), "column 0 .* 1.75,"),
+        (RING + np.outer([1, 0, 0, 0], [0, 2e-6, 0, 0]), "column 0 .* 0.999998,"),
+        (1.1 * np.eye(4) - 0.1 * shift(4, 1), r"W\[0, 1\] is -0.1,"),
+        (0.505 * (shift(4, 1) + shift(4, -1)), r"W\[0, 0\], .*remainder.* -0.01,"),
+        (np.eye(3), r"\(3, 3\).*\(4, 4\)"),
+        ([[0.5, 0.5], [1.0]] * 2, "4 x 4 numbers"),
+        ([["a"] * 4] * 4, "4 x 4 numbers"),
+        ([[0, 1], [0, 1]], "2 groups.* 4 workers"),
+        ([[0, 4]] * 4, r"\[0, 4\] .* 0 to 3"),
+        ([[0], [], [2], [3]], r"\[\] .* 0 to 3"),
+    ],
+)
+def test_refusal_names_the_round_and_the_entry_or_the_sum(round_, message):
+    with pytest.raises(ValueError, match=f'^topology "matrix", round 1: .*{message}'):
+        build_topology([RING, round_], 4, 4)
+
+
+def test_general_round_refuses_codecs_with_a_state_and_unequal_batches():
+    topology = build_topology(mixed_period(4)[1:], 4, 4)
+    assert [resolve_codec(name, topology) for name in ("auto", "float32")] == ["bfloat16", "float32"]
+    for name in ("int8", "int4", "int1"):
+        with pytest.raises(ValueError, match=f'round 1: .*"{name}".*"bfloat16"'):
+            require_sendable(topology, getattr(torch, name))
+
+    require_sendable(topology.with_shares((3, 3, 3, 3)), torch.bfloat16)
+    require_sendable(build_topology(RING, 8, 2, island_size=2, shares=(1, 3) * 4), None)
+    with pytest.raises(ValueError, match=r"round 1: .*\[1, 2, 3, 4\]: use equal"):
+        require_sendable(topology.with_shares((1, 2, 3, 4)), None)
+
+
+@pytest.mark.parametrize(
+    ("groups", "shares", "comm_dtype"),
+    [(STAR, (), None), (RING_GROUPS, (1, 2, 3, 4), None), (RING_GROUPS, (), "int8"), (RING_GROUPS, (), "int1")],
+)
+def test_simulation_computes_groups_that_workers_refuse(groups, shares, comm_dtype):
+    x = torch.zeros(4, 5, dtype=torch.float64)
+    mix_ = mixing([x], build_topology([groups], 4, 4, shares=shares), comm_dtype)
+    nn.init.uniform_(x)
+
+    w = matrix_of(groups) * np.array(shares or 1)
+    expected = torch.from_numpy(w / w.sum(1, keepdims=True)) @ x
+    mix_([x], 1)
+    torch.testing.assert_close(x, expected)
