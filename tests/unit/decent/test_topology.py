@@ -113,7 +113,8 @@ def test_exact_mean_after_the_period(topology, first):
 @given(topologies())
 def test_workers_reach_consensus_in_the_long_run(topology):
     w = product_of_period(topology)
-    deviation = np.linalg.matrix_power(w, 400) - 1 / topology.world_size
+    n_periods = 2000 if topology.general_rounds else 400  # The static ring of 40 workers takes about 500.
+    deviation = np.linalg.matrix_power(w, n_periods) - 1 / topology.world_size
     assert np.abs(deviation).max() < 1e-3
 
 
