@@ -25,7 +25,7 @@ def agree_on_topology(build: Callable[[], Topology], *, seed: int, timeout_s: fl
         ensure_cpu_group(timeout_s)
         try:
             topology = build()
-        except ValueError as error:
+        except Exception as error:  # A user's function may fail in any way.
             _share_error(error, world)
             raise
 
@@ -43,8 +43,8 @@ def agree_on_topology(build: Callable[[], Topology], *, seed: int, timeout_s: fl
         return first
 
 
-def _share_error(error: ValueError, world: World) -> None:
-    """Answer the other ranks' all_gather with an error. Raise a SetupError that names a rank, unless all have it."""
+def _share_error(error: Exception, world: World) -> None:
+    """Raise a SetupError on all ranks, unless all have this same error. The sound ones get it from their all_gather."""
     try:
         world.agree_on_errors(str(error))
     except SetupError as shared:

@@ -12,7 +12,7 @@ import torch.distributed as dist
 from torch import nn
 
 from decent import DecentDP, World
-from decent.codecs.base import Cast
+from decent.codecs.base import Cast, Staged
 from decent.codecs.reference import mix_moments_
 from decent.gossip import exchange
 from decent.simulate import simulate
@@ -200,6 +200,31 @@ def test_codec_state_of_one_matrix_is_not_used_for_another():
     assert kinds[0] == kinds[1] != kinds[2]
 
 
+class OnGrid(Cast):
+    """Takes its scale from the side information."""
+
+    def stage(self, x, fragment, chunk_size, *, repeats):
+        return Staged(x, torch.empty_like(x), side_info=torch.full((1, len(x) // BLOCK, 1), 1024.0))
+
+    def encode(self, x, scales):
+        return (x.view(-1, BLOCK) * scales[0]).flatten()
+
+    def average(self, x, sent, received, scales, weight, out):
+        torch.add(x, ((received - sent).view(-1, BLOCK) / scales[0]).flatten(), alpha=weight, out=out)
+
+
+@pytest.mark.extended
+@in_workers(4)
+def test_codec_gets_its_side_information_in_a_general_round():
+    with SMALL_CHUNKS:
+        model = wrap(static_ring(4))
+        model._exchange.codec = OnGrid()
+        on_grid, plain = train(model, 4), wrap(static_ring(4))
+        torch.testing.assert_close(on_grid, train(plain, 4))
+        plain.wait()  # The exchange in flight reads the chunk size.
+        model.wait()
+
+
 class WithHandshake(Cast):
     needs_handshake = True
 
@@ -209,6 +234,7 @@ def test_all_ranks_refuse_what_cannot_train():
     rank = dist.get_rank()
     [ring] = static_ring(4)
     TOPOLOGIES["unseeded"] = lambda *_: [[(i, i ^ (1 + rank // 2)) for i in range(4)]]
+    TOPOLOGIES["failing"] = lambda *_: {0: ring, 1: ring, 2: ring}[rank]
     model = wrap(ring)
     train(model, 2)
 
@@ -217,6 +243,7 @@ def test_all_ranks_refuse_what_cannot_train():
         (r"rank 3 .*round 1: W\[0, 0\]", partial(wrap, [ring, directed_graph(4)[0] if rank == 3 else ring])),
         ("rank 1 .* 2 rounds, but 1", partial(wrap, [ring] * (1 + rank % 2))),
         ("rank 1 .*round 0: row 0", partial(wrap, ring * (1 + rank % 2))),
+        ("rank 3 ", partial(wrap, "failing")),
         ("rank 1 has topology = exp", partial(wrap, "exp" if rank else ring)),
         ("^topology .*round 0: column 0", partial(wrap, [[0, i] for i in range(4)])),
         ('"int8".*"bfloat16"', partial(wrap, ring, comm_dtype=torch.int8)),

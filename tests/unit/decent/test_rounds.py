@@ -1,5 +1,6 @@
 """How a user may write a round. gossip/test_plans_of_matrices.py holds the plans to its matrix."""
 
+from enum import Enum
 from fractions import Fraction
 
 import numpy as np
@@ -12,7 +13,7 @@ from decent.codecs.factory import require_sendable
 from decent.codecs.facts import resolve_codec
 from decent.rounds import is_matrices
 from decent.simulate import mixing
-from decent.topology import TOPOLOGIES, plan_group
+from decent.topology import TOPOLOGIES, Topology, plan_group
 from tests.support.graphs import matrix_of, mixed_period, shift, static_ring
 
 [RING] = static_ring(4)
@@ -59,6 +60,16 @@ def test_device_ids_are_no_matrix(device_ids):
 def test_diagonal_takes_the_remainder_of_typed_decimals(weight):
     w = build_topology(np.where(RING, weight, 0), 4, 4).matrix(0)
     np.testing.assert_allclose(w, weight * (shift(4, 1) + shift(4, -1)) + (1 - 2 * weight) * np.eye(4), atol=1e-15)
+
+
+def test_name_may_be_the_member_of_an_enum():
+    names = Enum("Names", {"RING": "ring"}, type=str)
+    assert build_topology(names.RING, 4, 4) == build_topology("ring", 4, 4)
+
+
+def test_pair_takes_the_weights_of_an_edited_topology(monkeypatch):
+    monkeypatch.setattr(Topology, "weights", lambda *_: np.array([0.75, 0.25]))
+    assert plan_group(build_topology("ring", 2, 2), 0, 0).theirs == 0.25
 
 
 def test_worker_without_a_weight_of_its_own_is_still_in_its_group():
