@@ -6,6 +6,7 @@ This stands between Python and the operating system, and knows nothing about che
 import builtins
 import errno
 import io
+import math
 import os
 import re
 import threading
@@ -56,6 +57,7 @@ class Fault(NamedTuple):
     key: tuple  # of the first operation that fails
     error_number: int
     extent: Extent = Extent.ONCE
+    duration_s: float = math.inf  # on the ranks' clocks
 
 
 class Limits(NamedTuple):
@@ -155,6 +157,8 @@ class Recorder:
 
     def _still_fails(self, operation):
         fault = self._fault
+        if operation.paused_s >= self._struck.paused_s + fault.duration_s:
+            return False
         if fault.extent is Extent.NODE:
             return operation.rank // self._ranks_per_node == self._struck.rank // self._ranks_per_node
 

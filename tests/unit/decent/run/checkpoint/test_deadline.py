@@ -172,6 +172,29 @@ def test_sweep_finds_a_planted_delay(bench, monkeypatch, situation):
     assert list(sweep_once(bench, situation).violations) == [situation.violation]
 
 
+# --- A disk that comes back ---
+
+
+@pytest.mark.parametrize("duration_s", [10, 30])
+@pytest.mark.parametrize(
+    ("cluster_name", "step", "is_stop"),
+    [
+        ("DDP on one disk", STEP, True),
+        ("gossip on one disk", PERMANENT_STEP, False),
+        ("gossip on two disks", PERMANENT_STEP, False),
+    ],
+)
+def test_save_that_nothing_replaces_outlasts_an_outage(bench, cluster_name, step, is_stop, duration_s):
+    cluster = CLUSTERS[cluster_name]
+    file = f"a/run/checkpoint/{checkpoint_name(step)}/.worker-00000.pt.tmp"
+    outage = node_dies(0, "fsync", file)._replace(duration_s=duration_s)
+
+    saved = bench.save(cluster, cluster.empty_state(), Save(step, is_stop=is_stop), outage)
+    assert any(operation.has_failed for operation in saved.operations if operation.key == outage.key)
+    assert [outcome.error for outcome in saved.results] == [None] * cluster.world_size
+    assert saved.names == [f"{disk}/{step}" for disk in sorted(set(cluster.disks))]
+
+
 # --- Every fault ---
 
 
