@@ -51,8 +51,8 @@ class Report(NamedTuple):
 
     @property
     def last_finite_step(self) -> int:
-        """The last step whose loss a rank that has failed knows to be finite. For any other rank, 0."""
-        return 0 if self.reason is ExitReason.FINISHED else self.step
+        """The last step whose loss the rank knows to be finite. One that has finished has found no other loss."""
+        return self.step
 
 
 @dataclass(frozen=True, kw_only=True)

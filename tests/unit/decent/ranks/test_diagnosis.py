@@ -101,7 +101,7 @@ def test_message_names_the_step_and_each_machine_once():
 def test_both_steps_share_one_field_on_the_wire():
     diverged = Report(ExitReason.NON_FINITE_LOSS, "NaN", step=5, is_next_non_finite=True)
     assert (diverged.last_finite_step, diverged.last_communication_step) == (5, 0)
-    assert (FINISHED.last_finite_step, FINISHED.last_communication_step) == (0, STEP)
+    assert (FINISHED.last_finite_step, FINISHED.last_communication_step) == (STEP, STEP)
 
     assert json.dumps(diverged) == '["non_finite_loss", "NaN", null, 5, true, null]'
     assert json.dumps(FINISHED) == '["finished", "", null, 7, false, null]'

@@ -28,7 +28,7 @@ CASES = {
     "a GPU has not read that step": ("ab", [finite_until(10), nan_in(13)], []),
     "it has read only the step before": ("ab", [finite_until(10), nan_in(11)], []),
     "a rank has died": ("abc", [DIED, nan_in(14), nan_in(13)], []),
-    "a finished rank reports no losses": ("ab", [Report.finished(20), nan_in(13)], []),
+    "the other rank has finished": ("ab", [Report.finished(20), nan_in(13)], [1]),
     "a rank has not answered": ("abc", [nan_in(14), nan_in(13)], []),
     "a collapsed loss scale": ("ab", [finite_until(52), finite_until(50, ExitReason.NON_FINITE_LOSS)], []),
 }
