@@ -18,6 +18,8 @@ from decent.gossip import exchange
 from decent.simulate import simulate
 from decent.topology import BLOCK, TOPOLOGIES
 from decent.transport.channel import NeighborSwap
+from decent.transport.link_speed import Follower
+from decent.transport.tuner import Tuner
 from optim.muon import Muon
 from tests.multirank.workers import in_workers, run_workers
 from tests.support.graphs import directed_graph, draw_matrix, matrix_of, mixed_period, shift, static_ring
@@ -172,9 +174,16 @@ def test_general_plan_holds_a_fixed_number_of_chunks_per_neighbor():
 @pytest.mark.extended
 @in_workers(4)
 def test_auto_sends_bfloat16_and_keeps_the_mean_while_it_follows_the_link():
-    model = wrap(mixed_period(4), comm_dtype="auto", fragments="auto")
-    final = train(model, 40)  # The first choice, and two windows of timings.
-    assert (model.comm_dtype, type(model.fragments)) == (torch.bfloat16, int)
+    adopt = Tuner._adopt
+
+    def adopt_two(self, choice, compute_s):
+        return adopt(self, choice._replace(fragments=2), compute_s)
+
+    # The link is measured, but the choices are fixed: on a busy machine, they would leave almost nothing to send.
+    with patch.object(Tuner, "_adopt", adopt_two), patch.object(Follower, "follow", return_value=3):
+        model = wrap(mixed_period(4), comm_dtype="auto", fragments="auto")
+        final = train(model, 40)  # The first choice, and two windows of timings.
+    assert (model.comm_dtype, model.fragments) == (torch.bfloat16, 3)
 
     unmixed = train(wrap(np.eye(4)), 40)
     mean = World.from_env().mean

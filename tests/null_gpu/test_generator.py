@@ -18,3 +18,6 @@ def test_resumed_run_continues_with_the_dropout_masks_of_an_undisturbed_one(laun
     undisturbed = generator_after("undisturbed", n_steps=8)
     assert generator_after("resumed", n_steps=5) != undisturbed
     assert generator_after("resumed", n_steps=8) == undisturbed
+
+    [log] = (tmp_path / "resumed").glob("*/ours/train.log")
+    assert "Resumed from" in log.read_text()

@@ -25,7 +25,7 @@ def example(monkeypatch):
     """Register the example optimizer of CONTRIBUTING.md, as a reader would."""
     page, module = (ROOT / "CONTRIBUTING.md").read_text(), ModuleType("optim.signum")
     module.__package__ = "optim"
-    exec(re.search("```python\n(.*?)```", page, re.DOTALL)[1], vars(module))
+    exec(re.search("### Optimizers\n.*?```python\n(.*?)```", page, re.DOTALL)[1], vars(module))
     monkeypatch.setitem(sys.modules, "optim.signum", module)
     monkeypatch.setitem(OPTIMIZERS, "example", eval(re.search(r"OptimizerFacts\(.*\)", page)[0], vars(config)))
 
