@@ -18,7 +18,7 @@ _ADVICE = "give all ranks the same graph, and draw a random one from the seed"
 def agree_on_topology(build: Callable[[], Topology], *, seed: int, timeout_s: float | None) -> Topology:
     """Return the topology that `build` makes, with rank 0's rounding of its weights. A collective.
 
-    Raises a ValueError on all ranks if it fails on any, or if their matrices differ by more than rounding.
+    All ranks raise an error if it fails on any, and a ValueError if their matrices differ by more than rounding.
     """
     world = World.from_env()
     with blame_all(step=0):
@@ -44,9 +44,10 @@ def agree_on_topology(build: Callable[[], Topology], *, seed: int, timeout_s: fl
 
 
 def _share_error(error: Exception, world: World) -> None:
-    """Raise a SetupError on all ranks, unless all have this same error. The sound ones get it from their all_gather."""
+    """Raise a SetupError on all ranks, unless all have this same error. Ranks without one are in an all_gather."""
+    message = str(error) if isinstance(error, ValueError) else repr(error)
     try:
-        world.agree_on_errors(str(error))
+        world.agree_on_errors(message)
     except SetupError as shared:
         if shared.rank is not None:
             raise
