@@ -51,7 +51,7 @@ class Report(NamedTuple):
 
     @property
     def last_finite_step(self) -> int:
-        """The last step whose loss the rank knows to be finite. One that has finished has found no other loss."""
+        """The last step whose loss the rank knows to be finite. A rank that has finished has seen only finite ones."""
         return self.step
 
 
