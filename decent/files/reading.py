@@ -24,7 +24,7 @@ RETRY_PAUSES_S = (0.2, 1, 5)
 
 # These errors are answers about the path, which a second attempt would only repeat.
 _ABSENT = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
-_FINAL_ERRORS = (*_ABSENT, errno.EACCES, errno.EPERM, errno.EISDIR, errno.ENAMETOOLONG, errno.EINVAL)
+FINAL_ERRORS = (*_ABSENT, errno.EACCES, errno.EPERM, errno.EISDIR, errno.ENAMETOOLONG, errno.EINVAL)
 
 _may_retry = ContextVar("may_retry", default=True)
 
@@ -38,7 +38,7 @@ def read_with_retries(path: Path, read: Callable[[Path], T]) -> T:
         except OSError as error:
             if error.errno and not error.filename:  # Only opening a file names it, and reading it does not.
                 error.filename = str(path)
-            if error.errno in _FINAL_ERRORS or not pauses_s:
+            if error.errno in FINAL_ERRORS or not pauses_s:
                 raise
         time.sleep(pauses_s.pop(0))
 
@@ -64,7 +64,7 @@ def read_bytes(path: Path) -> bytes:
 
 def read_if_accessible(path: Path) -> bytes | None:
     """Return the contents of a file that one can do without, or None if it is missing, or not for this user to read."""
-    with _suppress_errno(_FINAL_ERRORS):
+    with _suppress_errno(FINAL_ERRORS):
         return read_bytes(path)
     return None
 
@@ -108,7 +108,7 @@ def exists(path: Path, *, follow_symlinks: bool = True) -> bool:
 
 def is_accessible(path: Path, *, follow_symlinks: bool = True) -> bool:
     """Return whether a path exists, in a directory that this user may enter."""
-    with _suppress_errno(_FINAL_ERRORS):
+    with _suppress_errno(FINAL_ERRORS):
         return exists(path, follow_symlinks=follow_symlinks)
     return False
 

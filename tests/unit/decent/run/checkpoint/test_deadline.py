@@ -175,24 +175,36 @@ def test_sweep_finds_a_planted_delay(bench, monkeypatch, situation):
 # --- A disk that comes back ---
 
 
-@pytest.mark.parametrize("duration_s", [10, 30])
+@pytest.mark.parametrize(("error_number", "duration_s"), [(errno.EHOSTDOWN, 10), (errno.EIO, 25)])
 @pytest.mark.parametrize(
     ("cluster_name", "step", "is_stop"),
     [
         ("DDP on one disk", STEP, True),
         ("gossip on one disk", PERMANENT_STEP, False),
-        ("gossip on two disks", PERMANENT_STEP, False),
+        ("gossip on two disks", PERMANENT_STEP, True),
     ],
 )
-def test_save_that_nothing_replaces_outlasts_an_outage(bench, cluster_name, step, is_stop, duration_s):
+def test_save_that_nothing_replaces_outlasts_an_outage(bench, cluster_name, step, is_stop, error_number, duration_s):
     cluster = CLUSTERS[cluster_name]
     file = f"a/run/checkpoint/{checkpoint_name(step)}/.worker-00000.pt.tmp"
-    outage = node_dies(0, "fsync", file)._replace(duration_s=duration_s)
+    outage = Fault((0, "fsync", file, 0), error_number, Extent.NODE, duration_s)
 
     saved = bench.save(cluster, cluster.empty_state(), Save(step, is_stop=is_stop), outage)
     assert any(operation.has_failed for operation in saved.operations if operation.key == outage.key)
     assert [outcome.error for outcome in saved.results] == [None] * cluster.world_size
     assert saved.names == [f"{disk}/{step}" for disk in sorted(set(cluster.disks))]
+    if is_stop:
+        assert max(operation.paused_s for operation in saved.operations) < 30  # SLURM's kill
+
+
+def test_state_of_a_survivor_outlasts_an_outage(bench, monkeypatch):
+    monkeypatch.setattr(CheckpointSaver, "write", lambda self, *args, may_be_killed: self.write_emergency(*args))
+    cluster = Cluster("decentdp", "a", ranks_per_node=1)
+    outage = node_dies(0, "fsync", f"a/{EARLY}/.worker-00000.pt.tmp")._replace(duration_s=25)
+
+    saved = bench.save(cluster, cluster.empty_state(), Save(STEP), outage)
+    assert saved.names == [f"a/{STEP}-left"]
+    assert 25 < sum(saved.pauses_s) < 30
 
 
 # --- Every fault ---
