@@ -81,6 +81,9 @@ def test_stopped_gossip_run_writes_one_state_first_and_leaves_only_the_whole_che
         run = launcher.run(*keys, n=4, nodes=2, log_dirs=[a / "log", b / "log"], first=first, code=0, timeout_s=200)
         wait_until(lambda: stored_files() == ["index.json", *(f"worker-0000{rank}.pt" for rank in range(4))])
 
+        # Both mounts upload the index. Unlike S3, this server loses a file if its replacement is cut short.
+        wait_until(lambda: not bucket.is_uploading("index.json"))
+
     assert "Saved one worker's state" in run.stderr[0]
     assert "ERROR" not in run.stderr[0]
 
