@@ -55,7 +55,7 @@ def test_streaming_prints_whole_characters_and_honors_stop(
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        (["log/run/best_model.pth"], "No such file or directory: 'log/run/best_model.pth'"),
+        (["log/run/best_model.pth"], "log/run/best_model.pth: No such file or directory"),
         (["log/run", "--tokens", 0], "--tokens 0"),
         (["log/run", "--num-samples", 0], "--num-samples 0"),
     ],

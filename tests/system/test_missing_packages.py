@@ -1,0 +1,79 @@
+"""Training needs only the packages that the paper's authors install. Other commands name a missing one in one line."""
+
+import re
+import subprocess
+import sys
+import tomllib
+
+import pytest
+from safetensors.torch import save_file
+
+from data.vocabulary import OwnEncoding, keep_encoding
+from scripts import export_hf, sample
+from tests.support.launcher import ROOT
+from tests.support.models import save_model
+from tests.unit.data.commands import run_main
+
+AUTHORS_PACKAGES = {"torch", "wandb", "tomli_w", "loguru", "datasets", "tqdm", "tiktoken", "pydantic"}
+THEIR_DEPENDENCIES = {"numpy", "huggingface_hub", "fsspec"}  # pip installs these with datasets.
+ADVICE = "install that package with pip"
+
+
+@pytest.fixture
+def decent():
+    """Return a function that runs a command in a process that can import only the authors' packages."""
+    dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    hidden = {re.match(r"\w+", line)[0] for line in dependencies} - AUTHORS_PACKAGES - THEIR_DEPENDENCIES
+    program = (
+        f"import sys; sys.modules.update(dict.fromkeys({hidden!r})); from decent.__main__ import main; sys.exit(main())"
+    )
+
+    def run(*arguments):
+        return subprocess.run([sys.executable, "-c", program, *arguments], cwd=ROOT, capture_output=True, text=True)
+
+    return run
+
+
+@pytest.mark.extended
+def test_authors_packages_suffice_for_training(decent, launcher, tmp_path):
+    result = decent("train", launcher.config, f"data_dir={launcher.corpus}", f"log_dir={tmp_path}")
+    assert result.returncode == 0, result.stderr
+    assert list(tmp_path.rglob("best_model.pth"))
+
+
+@pytest.mark.extended
+def test_training_names_the_package_that_its_initial_weights_need(decent, launcher, tmp_path):
+    weights = tmp_path / "a.safetensors"
+    save_file(save_model(tmp_path / "a.pth").state_dict(), weights)
+
+    places = (f"data_dir={launcher.corpus}", f"log_dir={tmp_path / 'log'}")
+    result = decent("train", launcher.config, *places, f"init_from={weights}")
+    assert result.returncode == 2, result.stderr
+    assert re.search(f"safetensors.*{ADVICE}", result.stderr)
+    assert "Traceback" not in result.stderr
+
+
+def test_package_that_a_command_imports_at_its_start_is_named(decent):
+    result = decent("plot", "log")
+    assert result.returncode == 2
+    assert re.fullmatch(f"decent plot: .*matplotlib.*{ADVICE}.*\n", result.stderr)
+
+
+@pytest.mark.parametrize("module", ["safetensors.torch", "tokenizers"])
+def test_only_the_export_of_a_run_needs_more_packages(tmp_path, monkeypatch, refusal, module):
+    save_model(tmp_path / "best_model.pth", vocab_size=4096)
+    monkeypatch.setitem(sys.modules, module, None)
+
+    assert re.search(f"{module}.*{ADVICE}", refusal(export_hf.main, tmp_path, tmp_path / "hf"))
+    assert not list(tmp_path.glob("hf/*"))
+    assert sample.main([str(tmp_path), "--tokens=1"]) == 0
+
+
+def test_missing_package_is_not_mistaken_for_a_damaged_tokenizer(tmp_path, monkeypatch, refusal):
+    save_model(tmp_path / "best_model.pth")
+    keep_encoding(OwnEncoding({"a": 0}), tmp_path)
+    (tmp_path / "a.txt").write_text("a")
+    monkeypatch.setitem(sys.modules, "tokenizers", None)
+
+    assert ADVICE in refusal(sample.main, tmp_path)
+    assert ADVICE in run_main("--input=a.txt", "--out=out", "--tokenizer=.", cwd=tmp_path, returncode=2)
