@@ -46,7 +46,7 @@ class Obstacle(Enum):
 
 def find_obstacle(saved: SavedRun, run: HostedRun, *, is_offered: bool) -> Obstacle | None:
     """Return why a directory may not enter a run, or None. `is_offered` means that its owner has passed --offer."""
-    has_same_dataset = run.dataset.startswith(saved.dataset)  # Older versions recorded less of the name, or none.
+    has_same_dataset = run.dataset.startswith(saved.dataset)  # Runs before 0.5 have a shorter name, or none.
 
     if saved.descent.is_same_run(run.descent):
         went_its_own_way = not has_same_dataset and not run.descent.descends_from(saved.descent)

@@ -50,7 +50,7 @@ class Host:
         self._orders = Orders(run_dir)
         self._has_warned_of_copy = False
 
-        # The last members keep their names. Earlier versions stored an address after each.
+        # The last members keep their names. Files from before version 0.6 have an address after each.
         self._names: dict[str, str] = {}  # by machine id
         self._names_lock = threading.Lock()
         for machine_id, name in machine.history.members.items() if machine.history else ():
