@@ -20,11 +20,19 @@ def read_settings(run_dir: Path) -> dict[str, Any]:
 
 
 def read_evaluations(run_dir: Path) -> dict[int, dict[str, Any]]:
-    """Return the records by step, without damaged lines and one that is still being written."""
+    """Return the records of metrics.jsonl by step."""
     contents = reading.read_if_accessible(run_dir / "metrics.jsonl") or b""
-    evaluations = {}
-    for line in contents.splitlines():
-        with suppress(ValueError, KeyError, TypeError):
-            record = json.loads(line)
-            evaluations[int(record["step"])] = record
-    return evaluations
+    records = map(parse_evaluation, contents.splitlines())
+    return {record["step"]: record for record in records if record is not None}
+
+
+def parse_evaluation(line: bytes) -> dict[str, Any] | None:
+    """Return the record in a line of metrics.jsonl, or None unless that is a JSON object with an integer "step".
+
+    A crash can damage a line, and the last one may be incomplete. Readers skip such a line, and use all others.
+    """
+    with suppress(ValueError, KeyError, TypeError):
+        record = json.loads(line)
+        if isinstance(record["step"], int):
+            return record
+    return None

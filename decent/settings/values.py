@@ -32,7 +32,7 @@ def _require_directory_name(name: str) -> str:
     return name
 
 
-def _expand_home(path: str) -> str:
+def expand_home(path: str) -> str:
     """Return the path with a leading ~ expanded, as a shell would. Environment variables are refused."""
     expanded = os.path.expanduser(path)
     if expanded.startswith("~"):
@@ -51,4 +51,4 @@ NonNegative = Annotated[float, Field(ge=0, allow_inf_nan=False)]
 Timeout = Annotated[float, Field(gt=0, le=1e6)]
 Fraction = Annotated[float, Field(ge=0, lt=1)]
 Name = Annotated[str, AfterValidator(_require_directory_name)]
-PathText = Annotated[str, AfterValidator(_expand_home)]
+PathText = Annotated[str, AfterValidator(expand_home)]

@@ -9,6 +9,7 @@ from typing import NamedTuple
 from loguru import logger
 
 from decent.files import reading
+from decent.files.terminal import format_bytes
 from decent.run import Config
 from decent.run.checkpoint import retention
 from decent.run.checkpoint.storage import list_tensors
@@ -65,7 +66,7 @@ def warn_unless_room(folder: Path, cfg: Config, first_step: int, *, checkpoint_b
         # A new best model is written beside the old one, also after the last checkpoint.
         best_path = folder.parent / best_model.FILE_NAME
         best_bytes = 2 * model_bytes - _file_bytes([best_path])
-        contents = f"up to {n_new} new checkpoints of about {_format_bytes(checkpoint_bytes)}"
+        contents = f"up to {n_new} new checkpoints of about {format_bytes(checkpoint_bytes)}"
         if _share_a_disk(folder, folder.parent):
             needed_bytes += best_bytes
             contents += f", and two copies of {best_path.name} while it is replaced"
@@ -94,7 +95,7 @@ def _describe_shortage(directory: Path, needed_bytes: int) -> str:
     if size_is_unknown or usage.free >= needed_bytes:
         return ""
     return (
-        f"The disk of {directory} has {_format_bytes(usage.free)} free, but the run needs {_format_bytes(needed_bytes)}"
+        f"The disk of {directory} has {format_bytes(usage.free)} free, but the run needs {format_bytes(needed_bytes)}"
     )
 
 
@@ -109,7 +110,3 @@ def _nearest_existing(path: Path) -> Path:
 
 def _file_bytes(paths: Iterable[Path]) -> int:
     return sum(path.stat().st_size for path in paths if reading.is_file(path))
-
-
-def _format_bytes(n_bytes: int) -> str:
-    return f"{n_bytes / 1e9:,.1f} GB" if n_bytes >= 1e9 else f"{n_bytes / 1e6:.1f} MB"
