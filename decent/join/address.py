@@ -24,3 +24,8 @@ def resolve_address(host: str, command: str = "join") -> str:
     if address.is_unspecified or address.is_multicast or address.is_reserved:
         raise ValueError(f"{host} is not the address of one machine: give one that `ip address` lists, {example}")
     return str(address)
+
+
+def is_public(address: str) -> bool:
+    """Return whether the Internet routes to an address. Tailscale's range, 100.64.0.0/10, is not public."""
+    return ipaddress.IPv4Address(address).is_global

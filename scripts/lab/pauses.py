@@ -30,6 +30,7 @@ import argparse
 import json
 import os
 import shutil
+import site
 import subprocess
 import sys
 import time
@@ -43,6 +44,7 @@ from typing import NamedTuple
 
 import numpy as np
 
+from decent.join.key import KEY_VARIABLE, new_key
 from scripts.common.markdown_table import markdown
 from scripts.lab import step_times
 from scripts.lab.network import Lab, LabError, address_of, build_lab, node_environment, positive
@@ -275,6 +277,9 @@ class _Nodes:
         self._environment = node_environment() | {"TMPDIR": str(temporary), "PYTHONPATH": f"{temporary}:{ROOT}"}
         if system.has_real_size:
             self._environment |= {REAL_SIZE_VARIABLE: "1", "THP_MEM_ALLOC_ENABLE": "1"}  # Huge pages save page faults.
+
+        # The commands store their key in the home directory, so they get another one, with the user's Python packages.
+        self._environment |= {KEY_VARIABLE: new_key(), "HOME": str(temporary), "PYTHONUSERBASE": site.getuserbase()}
 
     def start(self, node: int, *overrides: str) -> None:
         arguments = [*self._system.command(node), *overrides]

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 from tests.support.faults.startup import pace_steps
 from tests.support.injection import inject, inject_at_startup, require_strikes
+from tests.support.keys import KEY, key_file
 from tests.support.launcher import ROOT, free_port
 
 JOIN = shlex.join([sys.executable, str(ROOT / "scripts/join.py")])
@@ -22,15 +23,19 @@ class Machine:
     Args:
         enter: returns the command line that runs a command on this machine. By default, that is this one.
         step_s: is added to every training step.
+        key: is in its user's home directory from the start.
     """
 
-    def __init__(self, launcher, directory, enter=lambda *command: list(command), step_s=STEP_S):
+    def __init__(self, launcher, directory, enter=lambda *command: list(command), step_s=STEP_S, key=KEY):
         self.directory = directory
         self.enter = enter
         self.process = None
 
         directory.mkdir()
         (directory / "output").touch()
+        if key:
+            key_file(directory).write_text(key)
+
         pace = inject(pace_steps, directory, step_s=step_s)
         self.env = launcher.environment(directory, inject_at_startup(directory, pace))
 
@@ -79,6 +84,11 @@ class Machine:
     @property
     def output(self):
         return (self.directory / "output").read_text()
+
+    @property
+    def printed_key(self):
+        """The key in the command that this machine has last printed for others."""
+        return re.findall(r"DECENT_KEY=(\w+)", self.output)[-1]
 
     @property
     def steps(self):

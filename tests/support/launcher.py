@@ -45,7 +45,7 @@ EVALUATION = re.compile(
 )
 
 # Workers must not inherit these from a cluster, a torchrun or a W&B login around the tests.
-OUTER_VARIABLES = re.compile(r"WANDB|SLURM|TORCHELASTIC|MASTER_|(LOCAL_|GROUP_)?(RANK|WORLD_SIZE)")
+OUTER_VARIABLES = re.compile(r"WANDB|DECENT_KEY|SLURM|TORCHELASTIC|MASTER_|(LOCAL_|GROUP_)?(RANK|WORLD_SIZE)")
 
 CONFIG = f"""
 log_dir = "./log"

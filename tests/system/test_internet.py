@@ -15,6 +15,7 @@ from decent.ranks.liveness import LINK_S
 from decent.run.checkpoint.manager import GOSSIP_LAG_STEPS
 from scripts.lab.network import build_lab
 from tests.support.join_commands import ENDLESS, JOIN, Machine, stopping
+from tests.support.keys import key_file
 from tests.support.launcher import ROOT
 from tests.support.long_form import IS_LONG
 
@@ -138,8 +139,8 @@ def test_run_survives_a_join_a_refusal_and_an_outage(launcher, tmp_path):
 
     # The first two commands of the page to which the guide leads, with a tiny model.
     page = (ROOT / "docs/join.md").read_text().replace("<first machine>", "10.77.0.1")
-    lead, follow, *_ = re.findall(r"^    python (-m decent join .*)$", page, re.MULTILINE)
-    python = f"env PYTHONPATH=.:{ROOT} {sys.executable}"
+    page = page.replace("python -m", f"PYTHONPATH=.:{ROOT} {sys.executable} -m")
+    lead, follow, *_ = re.findall(r"^    (.* -m decent join .*)$", page, re.MULTILINE)
     lead = re.sub(r"config/\S+", str(launcher.config), lead)
     settings = f"{MODEL} train.optim.name=muon {ENDLESS} train.n_steps={N_STEPS}"
 
@@ -151,10 +152,13 @@ def test_run_survives_a_join_a_refusal_and_an_outage(launcher, tmp_path):
     with build_lab(["20mbit"] * 3, latency_ms=60) as lab, stopping(*build_homes(lab, launcher, tmp_path)) as machines:
         first, second, third = machines
         set_up_wireguard(*machines)
+        for machine in machines:
+            key_file(machine.directory).unlink()
 
-        first.start(f"{python} {lead} data_dir={launcher.corpus} {settings}")
+        first.start(f"env {lead} data_dir={launcher.corpus} {settings}")
         first.wait_for_training(1)
-        second.start(f"{python} {follow} data_dir={launcher.corpus}")
+        follow = follow.replace("<key>", first.printed_key)
+        second.start(f"env {follow} data_dir={launcher.corpus}")
         print(f"The second machine trains {seconds_until(first, 2):.0f} s after its command")
 
         for machine, address in ((first, "10.77.0.1"), (second, "10.77.0.2")):
@@ -162,7 +166,7 @@ def test_run_survives_a_join_a_refusal_and_an_outage(launcher, tmp_path):
             assert {listener.rpartition(":")[0] for listener in listeners} == {address}
 
         n_steps_before = len(first.steps)
-        assert "is not the run's dataset" in third.refusal(f"{python} {follow} data_dir={other_corpus}")
+        assert "is not the run's dataset" in third.refusal(f"env {follow} data_dir={other_corpus}")
         first.wait_for_training(2, n_steps=2 * GOSSIP_LAG_STEPS)
         assert first.starts == [1, 2]
         assert len(first.steps) > n_steps_before

@@ -1,6 +1,7 @@
 """`decent join` with a member that is alive but unwell, as `decent status` shows it, on an emulated network."""
 
 import json
+import os
 import re
 import subprocess
 import sys
@@ -19,6 +20,7 @@ from tests.support.faults.startup import (
 )
 from tests.support.injection import inject
 from tests.support.join_commands import ENDLESS, JOIN, Machine, stopping
+from tests.support.keys import KEY
 from tests.support.launcher import ROOT
 from tests.support.long_form import IS_LONG
 
@@ -53,7 +55,7 @@ def training(launcher, tmp_path, n_machines, settings="", *, faults=None):
 
 def status(machine, *options):
     command = machine.enter(sys.executable, str(ROOT / "scripts/status.py"), FIRST_ADDRESS, *options)
-    return subprocess.run(command, capture_output=True, text=True)
+    return subprocess.run(command, env=os.environ | {"DECENT_KEY": KEY}, capture_output=True, text=True)
 
 
 def states(machine):
