@@ -1,8 +1,8 @@
 """Fine-tune a language model with LoRA in an ordinary PyTorch loop, with gossip, DiLoCo or DDP.
 
-    torchrun --standalone --nproc_per_node=2 examples/lora.py
-    torchrun --standalone --nproc_per_node=2 examples/lora.py --resume log/lora/step-20
-    torchrun --standalone --nproc_per_node=2 examples/lora.py --model HuggingFaceTB/SmolLM2-135M --text notes.txt
+    python -m decent launch --nproc_per_node=2 examples/lora.py
+    python -m decent launch --nproc_per_node=2 examples/lora.py --resume log/lora/step-20
+    python -m decent launch --nproc_per_node=2 examples/lora.py --model HuggingFaceTB/SmolLM2-135M --text notes.txt
 
 It needs `pip install transformers peft`. docs/own-loop.md has the commands for two machines.
 """
