@@ -51,13 +51,9 @@ def list_warnings(out: Path, encoding: Encoding) -> list[str]:
     return warnings
 
 
-def explain_new_split(meta: Meta, replaced: Meta | None) -> str | None:
-    """Return a warning if a dataset may validate on the training text of the one that it has replaced.
-
-    Args:
-        replaced: None if that dataset had no meta.json.
-    """
-    if replaced is not None and _keeps_split(meta, replaced):
+def explain_new_split(meta: Meta, replaced: Meta) -> str | None:
+    """Return a warning if a dataset may validate on the training text of the one that it has replaced."""
+    if _keeps_split(meta, replaced):
         return None
 
     problem = (

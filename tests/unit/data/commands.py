@@ -13,15 +13,15 @@ from tests.support.launcher import ROOT
 
 
 def run_main(*args, cwd="/", returncode=0):
-    """Run data/openwebtext/prepare.py in this process."""
+    """Run data/openwebtext/prepare.py in this process. With returncode=None, it may succeed or refuse."""
     stream = io.TextIOWrapper(io.BytesIO(), write_through=True)
     with contextlib.chdir(cwd), contextlib.redirect_stdout(stream), contextlib.redirect_stderr(stream):
         with patch.object(sys, "argv", ["prepare.py", *map(str, args)]), pytest.raises(SystemExit) as caught:
             sys.exit(openwebtext.main())
 
     output = stream.buffer.getvalue().decode()
-    assert caught.value.code == returncode, output
-    assert returncode == 0 or len(output.splitlines()) == 1 or "usage:" in output, output
+    assert caught.value.code in ((0, 2) if returncode is None else (returncode,)), output
+    assert caught.value.code == 0 or len(output.splitlines()) == 1 or "usage:" in output, output
     return output
 
 

@@ -4,6 +4,7 @@ import errno
 import json
 import os
 import pickle
+import shlex
 import shutil
 from pathlib import Path
 from unittest.mock import patch
@@ -137,8 +138,10 @@ def test_linked_outputs_are_replaced_and_their_targets_survive():
         ("tokenizer_config.json", "{}"),
         ("meta.pkl", pickle.dumps({"stoi": {"a": 0}})),
         ("train.bin/notes.txt", "mine"),
+        ("train.bin", "mine"),
+        ("val.bin", "mine"),
     ],
-    ids=["meta.json", "tokenizer.json", "tokenizer_config.json", "meta.pkl", "directory"],
+    ids=["meta.json", "tokenizer.json", "tokenizer_config.json", "meta.pkl", "directory", "train.bin", "val.bin"],
 )
 def test_foreign_file_in_the_output_directory_is_refused_before_any_work(name, content):
     write({f"out/{name}": content})
@@ -146,6 +149,45 @@ def test_foreign_file_in_the_output_directory_is_refused_before_any_work(name, c
     error = prepare(returncode=2)
     assert error.startswith(f"error: out/{Path(name).parts[0]}: ")
     assert snapshot("out") == before
+
+
+def test_foreign_tokens_are_refused_beside_an_interrupted_preparation():
+    interrupt_preparation()
+    write({"out/train.bin": "mine"})
+    assert "out/train.bin: " in prepare(returncode=2)
+    assert Path("out/train.bin").read_text() == "mine"
+
+
+def test_trial_replaces_only_another_trial():
+    for options in (["--limit=20"], ["--limit=30"], []):
+        assert "already prepared" not in prepare("--lines", *options)
+    before = snapshot("out")
+
+    error = prepare("--lines", "--limit=20", returncode=2)
+    prepare("--lines", "--limit=20", *shlex.split(error.partition(" use ")[2]))
+    assert snapshot("out") == before
+
+
+@pytest.mark.parametrize("name", ["table", "splits"])
+def test_dataset_of_an_older_reader_is_kept_until_its_input_changes(name):
+    """One has an empty cell among its documents, and the other a README and its validation text."""
+    shutil.rmtree("texts")
+    shutil.copytree(ROOT / "tests/files/99327da9-readers" / name, ".", dirs_exist_ok=True)
+    for path in Path("texts").iterdir():
+        os.utime(path, (0, 0))
+    before = snapshot("out")
+
+    note = prepare()
+    assert "another version" in note
+    assert snapshot("out") == before
+
+    prepare(*shlex.split(note.partition(" use ")[2]))
+    assert Path("out-2/train.bin").read_bytes() != before["out/train.bin"]
+
+    for path in Path("texts").iterdir():
+        path.touch()
+    prepare()
+    assert Path("out/train.bin").read_bytes() == Path("out-2/train.bin").read_bytes()
 
 
 def test_model_directory_is_not_overwritten_with_its_own_tokenizer():
@@ -185,8 +227,10 @@ def test_lost_tokenizer_file_is_written_again():
 
 
 def test_input_file_is_not_overwritten():
+    prepare()
     write({"out/train.bin": TEXT})
-    assert "out/train.bin: is also an input" in prepare("--input=out/train.bin", returncode=2)
+    Path("texts/b.txt").symlink_to("../out/train.bin")
+    assert "out/train.bin: is also an input" in prepare(returncode=2)
     assert Path("out/train.bin").read_text() == TEXT
 
 

@@ -92,9 +92,6 @@ def test_replacing_a_dataset_warns_unless_its_validation_split_is_fixed(tmp_path
 
     assert list_warnings(220, "--val-fraction=0.3")
 
-    (tmp_path / "out/meta.json").unlink()
-    assert list_warnings(230)
-
     (tmp_path / "held-out.txt").write_text("Another text.")
     [warning] = list_warnings(230, "--val", "held-out.txt")
     assert "never training input" in warning

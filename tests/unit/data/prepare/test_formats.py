@@ -1,0 +1,180 @@
+"""Documents that other libraries have written in any documented format come out of `prepare` exactly, or not at all."""
+
+import bz2
+import csv
+import functools
+import gzip
+import io
+import json
+import lzma
+import re
+import tarfile
+import tempfile
+import zipfile
+from pathlib import Path
+
+import numpy as np
+import pyarrow as pa
+import pyarrow.parquet as pq
+import pytest
+from hypothesis import example, given, settings
+from hypothesis import strategies as st
+
+from data.tokenizer import MARKER, gpt2_encoding
+from tests.unit.data.commands import run_main
+
+pytestmark = [
+    pytest.mark.extended,
+    pytest.mark.filterwarnings("ignore:This process:DeprecationWarning"),  # fork() in a threaded process
+]
+
+PIECES = ["a", "mill", "é한", " ", '"', "\t", "\n", "\r\n", ",", ";", "|", "\\", "{", "[", "\u2028"]
+TEXTS = st.lists(st.sampled_from(PIECES), min_size=1, max_size=8).map("".join).filter(str.strip)
+SPLITS = st.fixed_dictionaries({name: st.lists(TEXTS, min_size=1, max_size=4) for name in ("train", "valid", "test")})
+
+
+def write_table(texts, *, columns, encoding="utf-8", **dialect):
+    file = io.StringIO(newline="")
+    writer = csv.DictWriter(file, columns, extrasaction="ignore", **dialect)
+    writer.writeheader()
+    writer.writerows({"id": f"c{i}", "text": text, "n": i} for i, text in enumerate(texts))
+    return file.getvalue().encode(encoding)
+
+
+def write_json_lines(texts, **options):
+    return "".join(json.dumps({"id": 1, "text": text}, **options) + "\n" for text in texts).encode()
+
+
+def write_parquet(texts):
+    pq.write_table(pa.table({"text": texts}), file := io.BytesIO(), row_group_size=2)
+    return file.getvalue()
+
+
+def write_arrow(texts):
+    table = pa.table({"text": texts})
+    with pa.ipc.new_stream(file := io.BytesIO(), table.schema) as writer:
+        writer.write_table(table)
+    return file.getvalue()
+
+
+def table(columns, **options):
+    return functools.partial(write_table, columns=columns.split(), **options)
+
+
+# The function that writes one file with several documents, or with only one, by the end of the file's name.
+WRITERS = {
+    "excel.csv": table("id text n"),
+    "column.csv": table("text"),
+    "unix.csv": table("text id", dialect="unix"),
+    "semicolon.csv": table("n text", delimiter=";", encoding="utf-8-sig"),
+    "numbers.csv": table("n text", quoting=csv.QUOTE_NONNUMERIC),
+    "excel.tsv": table("id text", dialect="excel-tab"),
+    "unicode.tsv": table("text n id", dialect="excel-tab", encoding="utf-16"),
+    "ascii.jsonl": write_json_lines,
+    "unicode.ndjson": functools.partial(write_json_lines, ensure_ascii=False),
+    "objects.json": functools.partial(write_json_lines, indent=2),
+    "array.json": lambda texts: json.dumps([{"text": text} for text in texts]).encode(),
+    "strings.json": lambda texts: json.dumps(texts, indent=1).encode(),
+    "rows.parquet": write_parquet,
+    "rows.arrow": write_arrow,
+    "marked.txt": lambda texts: f"{MARKER}\n".join(texts).encode(),
+    "wiki": lambda texts: "".join(f'<doc id="1">\n{text}\n</doc>\n' for text in texts).encode(),
+}
+SINGLE_WRITERS = {
+    "whole.txt": str.encode,
+    "whole.md": lambda text: text.encode("utf-32"),
+    "whole.py": str.encode,
+    "whole.ipynb": lambda text: json.dumps({"cells": [{"source": text.splitlines(keepends=True)}]}).encode(),
+}
+COMPRESSORS = {
+    "": bytes,
+    ".gz": gzip.compress,
+    ".bz2": bz2.compress,
+    ".xz": functools.partial(lzma.compress, preset=0),
+    ".zst": functools.partial(pa.compress, codec="zstd", asbytes=True),
+}
+
+
+def as_documented(text, ending):
+    if ending == "wiki":
+        text = text.strip()
+    keeps_line_ends = re.search(r"json|parquet|arrow|ipynb", ending)
+    return text if keeps_line_ends else text.replace("\r\n", "\n")
+
+
+def write_directory(directory, splits, *, ending, packing, readme):
+    directory.mkdir()
+    for name in (readme, "LICENSE", ".notes.txt", "dataset_info.json"):
+        (directory / name).write_text("This is no document.")
+
+    for split, texts in splits.items():
+        contents = map(SINGLE_WRITERS[ending], texts) if ending in SINGLE_WRITERS else [WRITERS[ending](texts)]
+        for i, content in enumerate(contents):
+            (directory / f"{split}-{i}-{ending}{packing}").write_bytes(COMPRESSORS[packing](content))
+
+
+def select(directory, layout, ending):
+    """Return the argument that names a directory's files, or an archive of them."""
+    archive = directory.with_suffix(f".{layout}")
+    if layout == "zip":
+        with zipfile.ZipFile(archive, "w", zipfile.ZIP_DEFLATED) as file:
+            for path in sorted(directory.iterdir()):
+                file.write(path, f"texts/{path.name}")
+        return archive
+    if layout != "directory":
+        with tarfile.open(archive, "w:gz", format=tarfile.GNU_FORMAT if layout == "gnu" else None) as file:
+            file.add(directory, arcname=".")
+        return archive
+    return directory / f"*-{ending}*" if ending.endswith((".py", ".ipynb")) else directory
+
+
+def read_documents(path):
+    text = gpt2_encoding().decode(np.fromfile(path, "<u2").tolist())
+    return text.removeprefix(MARKER).removesuffix(MARKER).split(MARKER)  # A lone document has one in front, too.
+
+
+def may_be_several_rows(text):
+    return "\n" in text and "\t" in text
+
+
+@pytest.mark.parametrize("ending", [*WRITERS, *SINGLE_WRITERS])
+@settings(max_examples=10)
+@given(
+    splits=SPLITS,
+    layout=st.sampled_from(["directory", "zip", "pax", "gnu"]),
+    packing=st.sampled_from(list(COMPRESSORS)),
+    readme=st.sampled_from(["README.txt", "README.md", "readme"]),
+    is_one_input=st.booleans(),
+)
+@example(
+    splits={"train": ['Title\r\n\t"It was night."\n\tAll slept.', " a, b"], "valid": ['"'], "test": ["a"]},
+    layout="directory",
+    packing="",
+    readme="README.txt",
+    is_one_input=True,
+)
+def test_prepare_gives_the_documents_in_their_splits_or_says_why_not(
+    ending, splits, layout, packing, readme, is_one_input
+):
+    inputs = {"--input": splits}
+    if not is_one_input:
+        inputs = {"--input": {"part": splits["train"]}, "--val": {"part": splits["valid"]}}
+
+    with tempfile.TemporaryDirectory() as root:
+        arguments = ["--out", Path(root, "out"), "--num-proc=1"]
+        for option, parts in inputs.items():
+            directory = Path(root, option.strip("-"))
+            write_directory(directory, parts, ending=ending, packing=packing, readme=readme)
+            arguments += [option, select(directory, layout, ending)]
+
+        output = run_main(*arguments, returncode=None)
+        if is_one_input and layout != "directory":
+            assert re.match("error: .*(named after splits|several rows)", output)
+        elif output.startswith("error: "):
+            assert "one cell or several rows" in output
+            assert ending.endswith(".tsv")
+            assert any(map(may_be_several_rows, splits["train"] + splits["valid"]))
+        else:
+            for name, split in (("train.bin", "train"), ("val.bin", "valid")):
+                expected = [as_documented(text, ending) for text in splits[split]]
+                assert read_documents(Path(root, "out", name)) == expected
