@@ -15,12 +15,19 @@ import pytest
 import torch.distributed as dist
 
 from decent import World
-from decent.ranks import failed_start, network, rendezvous
+from decent.ranks import failed_start, network, rendezvous, store
 from decent.run import failure
 from tests.support.faults.peers import name_nodes
-from tests.support.faults.processes import create_file, set_attribute, set_variables, wait_for_file
+from tests.support.faults.processes import (
+    create_file,
+    record_pid,
+    recorded_pids,
+    set_attribute,
+    set_variables,
+    wait_for_file,
+)
 from tests.support.injection import Injection, current_rank, inject, replacing
-from tests.support.launcher import open_launcher
+from tests.support.launcher import open_launcher, wait_until
 
 pytestmark = pytest.mark.fault
 
@@ -158,6 +165,43 @@ def test_rank_that_never_confirms_changes_neither_message_nor_exit_code(verbose_
     )
     run = verbose_launcher.run(n=2, first=first, rank_0_hosts_store=True)
     assert OLD_DRIVER in run.error_line()
+
+
+def leave_a_frozen_rank_0():
+    """Stop rank 0's process, and with it the store, until this rank has exited."""
+    wait_until(lambda: 0 in recorded_pids(Path()))
+    pid = recorded_pids(Path())[0]
+    os.kill(pid, signal.SIGSTOP)
+
+    @replacing(os, "_exit")
+    def exit_and_wake_rank_0(original, code):
+        os.kill(pid, signal.SIGCONT)
+        original(code)
+
+
+def test_failed_start_does_not_wait_for_a_frozen_store(launcher):
+    first = (
+        inject(set_attribute, failed_start, "TIMEOUT_S", 1)
+        + inject(have_old_driver)
+        + inject(record_pid, Path())
+        + inject(wait_for_file, "is_frozen").at_call(1, failure, "leave_together").on_rank(0)
+        + inject(leave_a_frozen_rank_0).at_call(1, failure, "leave_together").on_rank(1)
+        + inject(create_file, "is_frozen").at_call(1, failed_start, "_discarding_stderr").on_rank(1)
+    )
+    run = launcher.run(n=2, first=first, rank_0_hosts_store=True)
+    assert OLD_DRIVER in run.error_line()
+
+
+@pytest.mark.extended
+def test_start_fails_if_the_store_freezes_before_the_ranks_have_greeted(launcher):
+    first = (
+        inject(set_attribute, store, "GRACE_S", 0.5)
+        + inject(record_pid, Path())
+        + inject(leave_a_frozen_rank_0).at_call(1, rendezvous, "greet").on_rank(1)
+    )
+    run = launcher.run("train.timeout_s=2", n=2, first=first, rank_0_hosts_store=True)
+    assert run.codes[1] == 1
+    assert "the rendezvous store on the node of rank 0 has not answered" in run.stderr[1]
 
 
 def list_delays(run, rank):
