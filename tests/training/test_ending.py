@@ -1,14 +1,17 @@
 """The end of a run: its last lines, and early stopping."""
 
+import errno
 import signal
 
 import numpy as np
 import pytest
 
 from decent import DecentDP
+from decent.files import atomic
+from decent.run.checkpoint import writer
 from tests.support.checkpoints import rewind, run_in, steps_saved
-from tests.support.faults.disks import fill_disk
-from tests.support.faults.processes import raise_error, send_signal
+from tests.support.faults.disks import fail_once, fill_disk
+from tests.support.faults.processes import raise_error, send_signal, set_attribute
 from tests.support.injection import inject
 from tests.support.launcher import timeless, write_corpus
 
@@ -98,6 +101,19 @@ def test_patience_counts_only_evaluations_that_were_made(launcher, overfitting, 
     run_in(tmp_path, launcher, *keys, "log.eval_interval=10", "train.n_steps=20")
     run = run_in(tmp_path, launcher, *keys, "log.eval_interval=1", "train.n_steps=40", "train.patience=4")
     assert [metrics["step"] for metrics in run.metrics] == [10, 20, 21, 22, 23]
+
+
+@pytest.mark.fault
+@pytest.mark.parametrize("checkpoint_interval", [4, 1000], ids=["scheduled", "unscheduled"])
+def test_early_stopping_saves_its_last_step_although_a_write_has_failed(launcher, checkpoint_interval):
+    short_outage = (
+        inject(set_attribute, atomic, "RETRY_PAUSES_S", ())
+        + inject(set_attribute, writer, "_OUTAGE_PAUSES_S", (0,))
+        + inject(fail_once, "replace", "worker-00000", errno.EIO)
+    )
+    keys = ("train.lr_schedule.name=constant", "train.lr_schedule.lr=0", "train.patience=1", "log.eval_interval=2")
+    run = launcher.run(*keys, f"log.checkpoint_interval={checkpoint_interval}", first=short_outage, code=0)
+    assert [path.parent.name for path in run.dir.glob("checkpoint/*/index.json")] == ["step-000000004"]
 
 
 @pytest.mark.extended

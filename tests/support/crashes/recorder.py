@@ -120,6 +120,16 @@ class Recorder:
                 patch.setattr(os, name, self._wrap(getattr(os, name), kinds.get(name, name)))
             yield
 
+    def set_fault(self, fault):
+        """End the current fault, and wait for this one."""
+        self._fault = fault
+        self._struck = None
+
+    def end_fault_after(self, remaining_s):
+        """Let a fault that has struck go on for so long from now, on the calling rank's clock."""
+        if self._struck:
+            self._fault = self._fault._replace(duration_s=_read_clock() - self._struck.paused_s + remaining_s)
+
     def log(self, line):
         self.operations.append(Operation(current_rank(), "log", line))
 

@@ -114,7 +114,7 @@ SITUATIONS = {
     "the listing of a full disk fails once": Situation(
         "gossip on one disk",
         is_full=True,
-        fault=Fault((0, "list", "a/run/checkpoint", 0), errno.EIO),
+        fault=Fault((0, "list", "a/run/checkpoint", 1), errno.EIO),  # The first listing looks for failed saves.
         pauses_s=10,
         bug=give_up_removing_at_once,
         violation=LATE_STATE,

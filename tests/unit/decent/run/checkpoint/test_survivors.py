@@ -1,5 +1,6 @@
 """Which survivor writes the emergency checkpoint."""
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -38,6 +39,6 @@ def test_failed_stat_does_not_make_a_dead_survivors_checkpoint_unfinished(tmp_pa
     index.parent.mkdir()
     index.touch()
 
-    with failing_reads(lambda operation, path: path == str(index)):
-        _remove_unfinished(tmp_path, [5])
+    with failing_reads(lambda operation, path: path == str(index)), pytest.raises(OSError, match=index.name):
+        _remove_unfinished(tmp_path, 5)
     assert index.exists()
