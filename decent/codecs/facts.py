@@ -50,13 +50,36 @@ CODECS = {
 }
 
 
+# int1 keeps half a copy of the model for each round in which a worker has a peer.
+MAX_INT1_ROUNDS = 16
+
+
 def resolve_codec(name: str, topology: Topology) -> str:
-    """Return what a name in CODECS means on a topology. Raises a ValueError if its general rounds cannot send that."""
+    """Return what a name in CODECS means on a topology. Raises a ValueError if its rounds cannot send that."""
     if name == "auto" and topology.general_rounds:
         return "bfloat16"
+    if name == "auto" and not int1_fits(topology):
+        return "int8"
+
     if CODECS[name].is_stateful:
         require_no_general_round(topology, name)
+    if name == "int1" and not int1_fits(topology):
+        raise ValueError(
+            f'topology "{topology.name}" gives a worker a peer in {topology.max_rounds_with_a_peer} rounds, and '
+            f'comm_dtype = "int1" would keep half a copy of the model for each: use "int8" or "bfloat16", or at most '
+            f"{_max_int1_rounds(topology)} such rounds"
+        )
     return name
+
+
+def int1_fits(topology: Topology) -> bool:
+    """Return whether int1's references, one for each round with a peer, are few enough."""
+    return topology.max_rounds_with_a_peer <= _max_int1_rounds(topology)
+
+
+def _max_int1_rounds(topology: Topology) -> int:
+    # The longest built-in period is that of alternating-exp-ring, with two rounds for each bit of its number of nodes.
+    return max(MAX_INT1_ROUNDS, 2 * topology.world_size.bit_length())
 
 
 def require_no_general_round(topology: Topology, comm_dtype: object) -> None:

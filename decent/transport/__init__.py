@@ -1,6 +1,7 @@
 """The parts with which gossip and streaming DiLoCo send a fragment in the background of compute, and choose its size.
 
 channel.py       the messages and collectives of an exchange, and their process groups. Read it first.
+links.py         which process groups and connections a topology needs, however long its period is
 background.py    the thread or CUDA stream in which an exchange overlaps with compute
 host_memory.py   that thread and its copies, if a GPU communicates through gloo
 overlapped.py    waiting for an exchange in flight, and counting its bytes

@@ -1,6 +1,7 @@
 """Real workers with mixing matrices of a user's own, against NumPy and the dense simulation."""
 
 import copy
+import os
 from functools import partial
 from itertools import product
 from unittest.mock import patch
@@ -15,14 +16,16 @@ from decent import DecentDP, World
 from decent.codecs.base import Cast, Staged
 from decent.codecs.reference import mix_moments_
 from decent.gossip import exchange
+from decent.gossip.autotune import CodecChooser
 from decent.simulate import simulate
 from decent.topology import BLOCK, TOPOLOGIES
+from decent.transport import channel, link_speed, links
 from decent.transport.channel import NeighborSwap
 from decent.transport.link_speed import Follower
 from decent.transport.tuner import Tuner
 from optim.muon import Muon
-from tests.multirank.workers import in_workers, run_workers
-from tests.support.graphs import directed_graph, draw_matrix, matrix_of, mixed_period, shift, static_ring
+from tests.multirank.workers import bytes_received, in_workers, run_workers
+from tests.support.graphs import directed_graph, draw_matrix, matrix_of, mixed_period, random_groups, shift, static_ring
 from tests.support.replicas import train
 
 SIZE = 24 * BLOCK - 5
@@ -75,6 +78,72 @@ def test_workers_equal_numpy_on_groups_of_any_shape():
 
     matrices = [matrix_of(on_two_nodes), *static_ring(6), matrix_of(without_itself)]
     assert_equals_numpy([on_two_nodes, overlapping, without_itself], matrices)
+
+
+# Long periods.
+
+
+@pytest.mark.extended
+@in_workers(6)
+def test_random_groups_equal_numpy_and_open_no_more_files_than_pairs():
+    def count_files():
+        return len(os.listdir("/proc/self/fd"))
+
+    groups = random_groups(6, size=3, period=30)
+    at_start = count_files()
+    models = [wrap("ring")]
+    with_pairs = count_files()
+    models.append(wrap(groups))
+    assert count_files() - with_pairs <= with_pairs - at_start
+
+    with patch.object(channel, "_GLOO_RING_NUMEL", 3000):
+        assert_equals_numpy(groups[:8], [matrix_of(round_) for round_ in groups[:8]])
+
+
+@pytest.mark.extended
+@in_workers(6)
+def test_ring_of_messages_trains_like_a_process_group_with_every_codec_and_unequal_batches():
+    groups = random_groups(6, size=3, period=8)
+    for comm_dtype in ("bfloat16", "int8", "int1"):
+        options = {"comm_dtype": comm_dtype, "shares": (1, 2, 3, 4, 5, 6), "size": 1}  # int8 has 6 bounds.
+        ring = wrap(groups, **options)
+        with patch.object(links, "MAX_ALL_REDUCE_GROUPS", 8):
+            grouped = wrap(groups, **options)
+        assert len(ring._exchange._channel._process_groups) == 1 < len(grouped._exchange._channel._process_groups)
+
+        torch.testing.assert_close(train(ring, 9), train(grouped, 9))
+        ring.wait()
+        grouped.wait()
+        assert ring.traffic.sent_bytes == grouped.traffic.sent_bytes
+
+    few_values = torch.tensor([dist.get_rank(), -dist.get_rank()])
+    group = ring.topology.group(0, dist.get_rank())
+    ring._exchange._channel.all_reduce_(few_values, group, dist.ReduceOp.MAX)
+    assert few_values.tolist() == [max(group), -min(group)]
+
+
+@pytest.mark.extended
+@in_workers(2)
+def test_traffic_at_the_start_does_not_grow_with_the_period():
+    def count_bytes(period):
+        rounds = [(1 - weight) * np.eye(2) + weight * shift(2, 1) for weight in np.linspace(0.1, 0.4, period)]
+        before = bytes_received()
+        with patch.object(link_speed, "BANDWIDTH_BOUND_S", np.inf):  # A busy machine must not end the probe early.
+            wrap(rounds, fragments="auto")
+        return bytes_received() - before
+
+    assert count_bytes(period=300) < 1.2 * count_bytes(period=30)
+
+
+@pytest.mark.extended
+@in_workers(4)
+def test_auto_avoids_int1_on_a_long_period_of_pairs():
+    pairs = random_groups(4, size=2, period=30)
+    with patch.object(CodecChooser, "_choose_codec", return_value=torch.int1):  # as on a slow link
+        for period, expected in ((10, torch.int1), (30, torch.int8)):
+            model = wrap(pairs[:period], comm_dtype="auto")
+            train(model, 3)
+            assert model.comm_dtype == expected
 
 
 # Everything at once: bfloat16, fragments, islands, and Muon's momentum.

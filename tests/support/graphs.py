@@ -31,6 +31,16 @@ def mixed_period(n, *_):
     return [*static_ring(n), pairs, *directed_graph(n), [range(n)] * n, without_last]
 
 
+def random_groups(n, size, period):
+    """Return rounds in each of which the workers form other disjoint groups."""
+    rng = np.random.default_rng(0)
+    rounds = []
+    for _ in range(period):
+        groups = rng.permutation(n).reshape(-1, size).tolist()
+        rounds.append([group for rank in range(n) for group in groups if rank in group])
+    return rounds
+
+
 def draw_matrix(n, rng):
     """Return a weighted mean of a few permutations. Every doubly stochastic matrix is a mean of permutations."""
     weights = rng.dirichlet(np.ones(rng.integers(1, 5)))

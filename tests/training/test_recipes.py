@@ -29,9 +29,13 @@ class EveryOther(ParameterCodec):
         out.copy_(x)[::2] += weight * (received - sent)
 """
 
-STAR = """
+OTHER_TOPOLOGIES = """
 def _star(n, local_world_size, seed):
     return [_make_round(n, [(0, rank)]) for rank in range(1, n)]
+
+
+def _rotation(n, local_world_size, seed):
+    return [np.roll(np.eye(n), 1, axis=1)]
 
 """
 
@@ -63,8 +67,9 @@ def add_codecs(root):
 
 def add_topology(root):
     [entry] = re.findall(r'`("static-ring": .*?)`', GUIDE)
-    insert(root / "decent/topology.py", STAR + code_after(GUIDE, "### Topologies"), before="# To add a topology")
-    insert(root / "decent/topology.py", f'    "star": _star,\n    {entry},\n', before='    "complete": _complete')
+    path = root / "decent/topology.py"
+    insert(path, OTHER_TOPOLOGIES + code_after(GUIDE, "### Topologies"), before="# To add a topology")
+    insert(path, f'    "star": _star,\n    "rotation": _rotation,\n    {entry},\n', before='    "complete": _complete')
 
 
 def add_optimizer(root):
@@ -163,6 +168,13 @@ def test_static_ring_sends_to_both_neighbors_in_any_codec_without_state(checkout
 
     assert '"bfloat16"' in checkout.train(ring, "train.comm_dtype=int8", code=2).error_line()
     assert "equal" in checkout.train(ring, "train.shares=[1,1,1,2]", code=2).error_line()
+
+
+def test_graph_that_never_averages_trains_only_with_a_mixing_rule(checkout):
+    assert '"rotation" never averages' in checkout.train("train.topology=rotation", code=2).error_line()
+
+    lazy = checkout.train("train.topology=rotation", script="lazy.py")
+    assert lazy.losses[-1] < lazy.losses[0]
 
 
 def test_codec_without_a_case_in_the_factory_is_refused(checkout):

@@ -8,7 +8,7 @@ from decent.topology import TOPOLOGIES
 from tests.null_gpu.cluster.launches import GOSSIP, N_STEPS, TIMEOUT_S, launch, launch_on_cpus, sum_in_rank_order
 from tests.support.checkpoints import assert_equal, steps_saved
 from tests.support.faults.processes import CRASH
-from tests.support.graphs import directed_graph, mixed_period, static_ring
+from tests.support.graphs import directed_graph, mixed_period, random_groups, static_ring
 from tests.support.injection import inject
 
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(3 * TIMEOUT_S)]
@@ -19,6 +19,10 @@ TWO_BY_TWO = {"n": 4, "nodes": 2, "gpus": 2}
 def use_graph(graph):
     """Put a graph behind the topologies' names. The workers have imported config.py, which takes no new name."""
     TOPOLOGIES.update(dict.fromkeys(TOPOLOGIES, graph))
+
+
+def groups_of_three(n, *_):
+    return random_groups(n, size=3, period=30)
 
 
 @pytest.mark.parametrize(
@@ -36,6 +40,15 @@ def test_matrix_gives_the_parameters_of_cpus(cluster_launcher, tmp_path, graph, 
     on_gpus = launch(cluster_launcher, tmp_path, GOSSIP, *keys.split(), first=first, gpus=2, **cluster)
     first += inject(sum_in_rank_order)
     on_cpus = launch_on_cpus(cluster_launcher, GOSSIP, *keys.split(), first=first, **cluster)
+    assert_equal(on_gpus.parameters, on_cpus.parameters)
+
+
+def test_random_groups_all_reduce_along_a_ring_that_the_start_has_connected(cluster_launcher, tmp_path):
+    first = inject(use_graph, groups_of_three)
+    cluster = {"n": 6, "nodes": 3}
+    keys = (GOSSIP, "train.comm_dtype=int8")
+    on_gpus = launch(cluster_launcher, tmp_path, *keys, first=first, gpus=2, **cluster)
+    on_cpus = launch_on_cpus(cluster_launcher, *keys, first=first, **cluster)
     assert_equal(on_gpus.parameters, on_cpus.parameters)
 
 

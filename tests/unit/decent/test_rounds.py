@@ -1,20 +1,24 @@
 """How a user may write a round. gossip/test_plans_of_matrices.py holds the plans to its matrix."""
 
+import itertools
+import tracemalloc
 from enum import Enum
 from fractions import Fraction
 
 import numpy as np
 import pytest
 import torch
+from hypothesis import given, settings
+from hypothesis import strategies as st
 from torch import nn
 
 from decent import build_topology
-from decent.codecs.factory import require_sendable
-from decent.codecs.facts import resolve_codec
-from decent.rounds import is_matrices
+from decent.codecs.factory import choose_codec, require_sendable
+from decent.codecs.facts import MAX_INT1_ROUNDS, int1_fits, resolve_codec
+from decent.rounds import MAX_PERIOD, is_matrices
 from decent.simulate import mixing
-from decent.topology import TOPOLOGIES, Topology, plan_group
-from tests.support.graphs import matrix_of, mixed_period, shift, static_ring
+from decent.topology import TOPOLOGIES, Topology, make_symmetric, plan_group
+from tests.support.graphs import matrix_of, mixed_period, random_groups, shift, static_ring
 
 [RING] = static_ring(4)
 RING_GROUPS = [[3, 0, 1], [0, 1, 2], [1, 2, 3], [2, 3, 0]]
@@ -22,7 +26,7 @@ STAR = [[0, 1, 2, 3], [0, 1], [0, 2], [0, 3]]
 
 
 @pytest.mark.parametrize(
-    "given",
+    "spelling",
     [
         RING,
         [RING],
@@ -41,9 +45,9 @@ STAR = [[0, 1, 2, 3], [0, 1], [0, 2], [0, 3]]
         [set(group) for group in RING_GROUPS],
     ],
 )
-def test_all_spellings_of_a_round_are_the_same_as_an_argument_and_from_a_function(monkeypatch, given):
-    monkeypatch.setitem(TOPOLOGIES, "mine", lambda *_: given)
-    for name, topology in (("matrix", build_topology(given, 4, 2)), ("mine", build_topology("mine", 4, 2))):
+def test_all_spellings_of_a_round_are_the_same_as_an_argument_and_from_a_function(monkeypatch, spelling):
+    monkeypatch.setitem(TOPOLOGIES, "mine", lambda *_: spelling)
+    for name, topology in (("matrix", build_topology(spelling, 4, 2)), ("mine", build_topology("mine", 4, 2))):
         assert topology.name == name
         assert topology.rounds == (((0, 1, 3), (0, 1, 2), (1, 2, 3), (0, 2, 3)),)
         assert {type(rank) for group in topology.rounds[0] for rank in group} == {int}
@@ -73,8 +77,8 @@ def test_pair_takes_the_weights_of_an_edited_topology(monkeypatch):
 
 
 def test_worker_without_a_weight_of_its_own_is_still_in_its_group():
-    for given in (shift(3, 1), [[1], [2], [0]]):
-        topology = build_topology(given, 3, 3)
+    for spelling in (shift(3, 1), [[1], [2], [0]]):
+        topology = build_topology(spelling, 3, 3)
         assert (topology.group(0, 2), topology.weights(0, 2).tolist()) == ((0, 2), [1, 0])
 
 
@@ -97,6 +101,10 @@ def test_only_the_rounds_that_need_it_take_the_general_plan():
         ([[0.5, 0.5], [1.0]] * 2, "4 x 4 numbers"),
         ([["a"] * 4] * 4, "4 x 4 numbers"),
         ([[0, 1], [0, 1]], "2 groups.* 4 workers"),
+        ([[0, 1], [0, 1], [2, 3], [2, 3], [4]], "5 groups.* 4 workers"),
+        ([{rank: 0.8, (rank + 1) % 4: 0.2} for rank in range(4)], "dictionaries"),
+        ({rank: {rank: 0.8, (rank + 1) % 4: 0.2} for rank in range(4)}, "dictionaries"),
+        ({(rank, rank): 1.0 for rank in range(4)}, "4 x 4 numbers"),
         ([[0, 4]] * 4, r"\[0, 4\] .* 0 to 3"),
         ([[0], [], [2], [3]], r"\[\] .* 0 to 3"),
     ],
@@ -104,6 +112,87 @@ def test_only_the_rounds_that_need_it_take_the_general_plan():
 def test_refusal_names_the_round_and_the_entry_or_the_sum(round_, message):
     with pytest.raises(ValueError, match=f'^topology "matrix", round 1: .*{message}'):
         build_topology([RING, round_], 4, 4)
+
+
+@pytest.mark.parametrize("kind", ["csr_array", "dok_array", "coo_matrix"])
+def test_sparse_matrix_holds_weights_even_if_they_are_integers(kind):
+    make_sparse = getattr(pytest.importorskip("scipy.sparse"), kind)
+    permutation = shift(4, 1)
+
+    assert is_matrices(make_sparse(RING))
+    assert build_topology(make_sparse(RING), 4, 4) == build_topology(RING, 4, 4)
+    rounds = [make_sparse(RING), make_sparse(permutation, dtype=int)]
+    assert build_topology(rounds, 4, 4) == build_topology([RING, permutation], 4, 4)
+
+    with pytest.raises(ValueError, match=r"shape \(1000000, 1000000\)"):
+        build_topology(make_sparse((10**6, 10**6)), 4, 4)
+
+
+def test_generator_gives_the_rounds_of_its_list(monkeypatch):
+    monkeypatch.setitem(TOPOLOGIES, "mine", lambda n, *_: iter(mixed_period(n)))
+    assert build_topology("mine", 4, 4).rounds == build_topology(mixed_period(4), 4, 4).rounds
+
+
+@pytest.mark.timeout(20)
+@pytest.mark.parametrize(
+    ("make_rounds", "message"),
+    [
+        (lambda: (np.eye(64) for _ in itertools.count()), f"more than {MAX_PERIOD:,} rounds"),
+        (lambda: np.broadcast_to(RING, (10**9, 4, 4)), f"more than {MAX_PERIOD:,} rounds"),
+        (lambda: np.broadcast_to(1e-4, (10**4, 10**4)), r"shape \(10000, 10000\)"),
+        (lambda: np.broadcast_to(1e-7, (2, 4, 10**7)), r"shape \(4, 10000000\)"),
+        (lambda: np.broadcast_to(0, (10**4, 10**4)), "10000 groups or rows"),
+        (lambda: [[1e-4] * 10**4] * 10**4, "10000 groups or rows"),
+    ],
+)
+def test_huge_topology_is_refused_without_a_large_allocation(monkeypatch, make_rounds, message):
+    monkeypatch.setitem(TOPOLOGIES, "huge", lambda *_: make_rounds())
+    tracemalloc.start()
+    try:
+        with pytest.raises(ValueError, match=f'^topology "huge".*{message}'):
+            build_topology("huge", 4, 4)
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak_bytes < 10**7
+
+
+@settings(max_examples=300)
+@given(st.integers(1, 6), st.integers(1, 2), st.data())
+def test_topology_approaches_the_mean_if_the_powers_of_its_period_do(n, island_size, data):
+    permutations = st.lists(st.permutations(range(n)), min_size=1, max_size=3)
+    rounds = [np.eye(n)[drawn].mean(0) for drawn in data.draw(st.lists(permutations, min_size=1, max_size=3))]
+    limit = np.linalg.matrix_power(np.linalg.multi_dot([np.eye(n), *reversed(rounds)]), 2**20)
+
+    # In float32, the diagonal's remainder is not quite zero.
+    topology = build_topology(np.float32(rounds), n * island_size, island_size, island_size)
+    assert topology.approaches_mean() == np.allclose(limit, 1 / n)
+
+
+def test_rounds_that_each_connect_all_workers_may_together_average_none():
+    assert not build_topology([shift(3, 1), shift(3, -1)], 3, 3).approaches_mean()
+    assert not build_topology([[1, 3], [0, 2], [1, 3], [0, 2]], 4, 4).approaches_mean()
+    assert build_topology([[1, 2], [0, 2], [0, 1]], 3, 3).approaches_mean()
+
+
+def test_int1_takes_a_limited_number_of_rounds_with_a_peer_and_auto_avoids_it_beyond():
+    pairs = random_groups(4, size=2, period=MAX_INT1_ROUNDS + 1)
+    within_limit = build_topology(pairs[1:] + [np.eye(4), np.full((4, 4), 1 / 4)] * 20, 4, 4)
+    assert [choose_codec(name, within_limit) for name in ("int1", "auto")] == ["int1", "auto"]
+
+    beyond_limit = build_topology(pairs, 4, 4)
+    assert choose_codec("auto", beyond_limit) == "int8"
+    with pytest.raises(ValueError, match=r'17 rounds.*"int1".* at most 16 '):
+        require_sendable(beyond_limit, torch.int1)
+
+    too_slow_for_int8 = build_topology([[[0, 1], [0, 1], [2]]] * 400 + [[[0], [1, 2], [1, 2]]], 3, 3)
+    assert choose_codec("auto", too_slow_for_int8) == "bfloat16"
+
+
+@pytest.mark.parametrize("name", ["exp", "ring", "alternating-exp-ring"])
+@pytest.mark.parametrize("n_nodes", [2, 255, 1023])
+def test_built_in_topologies_take_int1_at_any_size(name, n_nodes):
+    assert int1_fits(make_symmetric(build_topology(name, 2 * n_nodes, 2)))
 
 
 def test_general_round_refuses_codecs_with_a_state_and_unequal_batches():

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from decent import build_topology
 from decent.codecs.factory import require_sendable
 from decent.topology import BLOCK, plan_group
-from decent.transport.channel import list_collectives
+from decent.transport.links import list_collectives
 from tests.support.graphs import any_groups, draw_matrix, matrix_of, partitions
 
 

@@ -11,7 +11,7 @@ from decent.errors import SetupError
 from decent.ranks import rendezvous
 from decent.ranks.rendezvous import PROTOCOL, Greeting, choose_transport, find_node, require_compatible
 from decent.run.start import may_use_subgroups
-from decent.transport.channel import list_collectives
+from decent.transport.links import list_collectives
 from tests.support.launcher import ROOT
 
 CPU = Greeting("cpu", why_on_cpu="desk has no GPU", protocol=PROTOCOL)
