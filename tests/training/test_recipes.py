@@ -171,7 +171,9 @@ def test_static_ring_sends_to_both_neighbors_in_any_codec_without_state(checkout
 
 
 def test_graph_that_never_averages_trains_only_with_a_mixing_rule(checkout):
-    assert '"rotation" never averages' in checkout.train("train.topology=rotation", code=2).error_line()
+    refused = checkout.train("train.topology=rotation", code=2)
+    assert re.search(r'ERROR.*"rotation" never averages', refused.stderr[0])
+    assert "Traceback" not in "".join(refused.stderr)
 
     lazy = checkout.train("train.topology=rotation", script="lazy.py")
     assert lazy.losses[-1] < lazy.losses[0]
