@@ -1,4 +1,4 @@
-"""Notice a tokenizer that loses text. A model is not scored on what is lost, so its bits per byte are too low."""
+"""Notice a tokenizer that loses text. A model is not scored on what is lost, so bits per byte would be too low."""
 
 import json
 import unicodedata
@@ -30,7 +30,7 @@ def describe_loss(n_lost_bytes: int, n_bytes: int) -> str | None:
         return None
     return (
         f"the model's tokenizer drops or changes {n_lost_bytes:,} of the text's {n_bytes:,} bytes, "
-        "so the bits per byte are too low to compare with another tokenizer's"
+        "so the bits per byte would be too low, and are left out"
     )
 
 
@@ -49,7 +49,7 @@ def doubt_decoding(encoding: OwnEncoding, sample: Ids) -> str | None:
         cause = "its tokenizer does not record where the text had spaces"
     else:
         return None
-    return f"{cause}, so the bits per byte may be wrong; evaluate the original text instead"
+    return f"{cause}, so the bits per byte are left out; for those, evaluate the original text"
 
 
 def _find_unknown_id(encoding: OwnEncoding) -> int | None:

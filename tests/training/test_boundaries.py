@@ -100,7 +100,7 @@ def test_every_document_begins_once(root, tmp_path, monkeypatch):
     run_main("--input=a.txt", "--val=b.txt", "--tokenizer", root / "llama2", "--out=data", cwd=tmp_path)
     assert np.fromfile(tmp_path / "data/train.bin", "<u2").tolist() == expected
 
-    tokens, _ = evaluate.join([(text, not isinstance(text, Part)) for text in texts], read_encoding(root / "llama2"))
+    tokens, *_ = evaluate.join([(text, not isinstance(text, Part)) for text in texts], read_encoding(root / "llama2"))
     assert tokens[:].tolist() == expected[:-1]
 
 

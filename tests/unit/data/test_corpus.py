@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from data import corpus, folders
-from data.corpus import has_n_tokens, open_tokens
+from data.corpus import describe_split, has_n_tokens, open_tokens
 from data.loader import TokenDataset
 from data.meta import read_meta
 from data.tokenizer import gpt2_encoding
@@ -214,6 +214,30 @@ def test_ids_are_compared_with_the_tokenizer_beside_them(tmp_path):
     for n_vocab, n_warnings in ((100, 0), (99, 1)):
         keep_encoding(OwnEncoding({chr(256 + i): i for i in range(n_vocab)}), tmp_path)
         assert len(TokenDataset(tmp_path, 8, seed=1).warnings) == n_warnings
+
+
+def test_zeros_at_the_end_are_refused_only_if_the_checksum_fails(tmp_path, capsys):
+    ids = np.concatenate([IDS, np.zeros(9000, int)])
+    for split in ("train", "val"):
+        (tmp_path / f"{split}.bin").write_bytes(plain(ids))
+    splits = {
+        split: describe_split(tmp_path / f"{split}.bin", n_documents=1).model_dump() for split in ("train", "val")
+    }
+    (tmp_path / "meta.json").write_text(json.dumps(FIELDS | splits))
+    readers = (
+        lambda: TokenDataset(tmp_path, 8, seed=1).warnings,
+        lambda: read_tokens(tmp_path / "val.bin", "text", gpt2_encoding()),
+    )
+
+    warnings, _ = (read() for read in readers)
+    assert not warnings
+    assert not capsys.readouterr().err
+
+    ids[20_000:] = 0
+    (tmp_path / "val.bin").write_bytes(plain(ids))
+    for read in readers:
+        with pytest.raises(ValueError, match=r"val\.bin: ends in zeros.*SHA-256"):
+            read()
 
 
 def test_tokens_of_datatrove_are_named_by_every_command(tmp_path):
