@@ -19,6 +19,7 @@ from decent.files.atomic import log_write_errors, new_file
 from decent.run.checkpoint.resume import set_aside_after
 from decent.run.checkpoint.storage import list_checkpoints, step_of
 from decent.run.reporting import ending
+from decent.run.saved_run import find_final_step
 from decent.run.weights.best_model import read_score, set_aside_best_after
 
 _FILE_NAME = "join.json"
@@ -56,6 +57,8 @@ class History:
         """On the first machine: record a rollback if checkpoints have been removed, or if there is no file to tell."""
         step = self.newest_step()
         if self._saved and step >= self._saved.step:
+            return
+        if step == 0 and find_final_step(self._run_dir):  # A finished run never starts again under its name.
             return
 
         if self._saved:

@@ -19,7 +19,8 @@ pytestmark = pytest.mark.extended
 def report_evaluated_sequences():
     @replacing(GPT, "forward")
     def forward(original, gpt, idx, *args):
-        if not gpt.training:
+        is_probe = not gpt.wte.weight.requires_grad
+        if not gpt.training and not is_probe:
             print("evaluates", len(idx), file=sys.stderr)
         return original(gpt, idx, *args)
 

@@ -72,6 +72,15 @@ def test_removing_a_checkpoint_takes_all_machines_back_once(disks):
     assert steps_after_joining(second, lead(first)) == [10, 30]
 
 
+@pytest.mark.parametrize(("n_steps", "steps_left"), [(20, [10, 20, 25]), (30, [])], ids=["finished", "unfinished"])
+def test_removing_all_checkpoints_takes_only_an_unfinished_run_back(disks, n_steps, steps_left):
+    first, second = disks
+    (first / "config.toml").write_text(f"train.n_steps = {n_steps}")
+    (first / "metrics.jsonl").write_text('{"step": 20}')
+    shutil.rmtree(first / "checkpoint")
+    assert steps_after_joining(second, lead(first)) == steps_left
+
+
 def test_machine_that_was_away_learns_of_a_rollback_later(disks):
     first, second = disks
     shutil.rmtree(first / "checkpoint" / checkpoint_name(20))
