@@ -152,11 +152,10 @@ def test_workers_of_a_node_divide_their_containers_cores(launcher):
     assert all("threads=3\n" in screen for screen in run.stderr)
 
 
-def test_slurm_job_learns_whether_an_attempt_has_started_and_saved(launcher, tmp_path):
+def test_slurm_job_learns_whether_an_attempt_has_started_saved_and_finished(launcher, tmp_path):
     def attempt(name, **options):
-        markers = {
-            f"DECENT_{event.upper()}_MARKER": str(tmp_path / f"{name}.{event}") for event in ("started", "saved")
-        }
+        events = ("started", "saved", "finished")
+        markers = {f"DECENT_{event.upper()}_MARKER": str(tmp_path / f"{name}.{event}") for event in events}
         run = launcher.run(f"log_dir={tmp_path}/log", env={"SLURM_JOB_ID": "7", **markers}, code=0, **options)
         return run.stderr[0], {path.suffix for path in tmp_path.glob(f"{name}.*")}
 
@@ -164,5 +163,5 @@ def test_slurm_job_learns_whether_an_attempt_has_started_and_saved(launcher, tmp
     assert markers == {".started", ".saved"}
     assert "unless SLURM requeues the job" in screen
 
-    assert attempt("finishing")[1] == {".started", ".saved"}
-    assert attempt("idle")[1] == {".started"}
+    assert attempt("finishing")[1] == {".started", ".saved", ".finished"}
+    assert attempt("idle")[1] == {".started", ".finished"}
