@@ -82,6 +82,13 @@ def test_files_of_a_failed_save_give_way_on_a_full_disk(bench):
     assert sweep.violations == {}
 
 
+@pytest.mark.parametrize("extent", [Extent.NODE, Extent.WRITES])
+def test_only_survivor_outlasts_an_outage_from_its_first_operation_on(bench, extent):
+    sweep = prepare(bench, "DDP on two disks", Sequel.LOSS_LATER)
+    sweep.judge(Outages(BEFORE_INDEX._replace(extent=extent), remaining_s=OUTAGE_S))
+    assert sweep.violations == {}
+
+
 def test_survivor_takes_over_from_one_whose_mount_has_died(bench):
     sweep = prepare(bench, "DDP on one disk", Sequel.LOSS_IN_EVALUATION)
     dead_mount = Fault((0, "fsync", f"{EMERGENCY}/.worker-00000.pt.tmp", 0), errno.EIO, Extent.NODE)
