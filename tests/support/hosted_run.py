@@ -2,7 +2,7 @@
 
 from decent.join import status
 from decent.join.run_facts import RunFacts
-from decent.run.elastic import SOURCE_HASH
+from decent.run.code_version import SOURCE_HASH
 
 RUN = RunFacts(
     name="ours",

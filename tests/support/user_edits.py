@@ -21,8 +21,8 @@ def insert_before(line):
     return lambda statement: ("train.py", line, f"{indentation}{statement}\n{line}")
 
 
-with_model = insert_before("        log = run.open(")
-with_optimizer = insert_before("    model = wrap(")
+with_model = insert_before("        run = job.open(")
+with_optimizer = insert_before("    model = data_parallel(")
 before_loading = insert_before("    with start_loop(")
 after_loading = insert_before("        while True:")
 before_step = insert_before("            lr = lr_at(")

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 from decent.ranks.launch import Notes
-from decent.run import elastic
+from decent.run import code_version
 from tests.support.injection import inject, replacing
 from tests.support.launcher import ROOT
 
@@ -32,7 +32,7 @@ def test_run_on_fixed_machines_resumes_and_finishes_without_the_package(launcher
 def list_hashed_files():
     import train
 
-    @replacing(elastic, "hash_sources")
+    @replacing(code_version, "hash_sources")
     def list_and_exit(_original, files):
         print(*files, sep="\n", flush=True)
         os._exit(0)

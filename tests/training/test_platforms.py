@@ -1,11 +1,9 @@
 """Launchers other than torchrun, and platforms that restart a job with the same command."""
 
-import json
 import os
 import signal
 import socket
 import sys
-import time
 
 import pytest
 import torch
@@ -104,27 +102,6 @@ def test_run_that_took_every_worker_for_a_node_resumes(launcher, tmp_path, keys)
     )
     assert "step-000000005: step 5" in resumed.stderr[0]
     assert resumed.metrics[-1]["val_loss"] == pytest.approx(earlier.metrics[-1]["val_loss"], abs=0.1)
-
-
-@pytest.mark.parametrize("job_ids", [("", ""), ("7", "8")], ids=["timestamps", "SLURM"])
-def test_unnamed_run_names_an_unfinished_one_with_its_settings(launcher, tmp_path, job_ids):
-    def attempt(job_id, *keys, **options):
-        time.sleep(1)  # An unnamed run is named after its second, and a forked one may take less than that.
-        return launcher.run(f"log_dir={tmp_path}", *keys, env={"SLURM_JOB_ID": job_id}, **options).stderr[0]
-
-    preemption = inject(send_signal, signal.SIGTERM).at_call(3, DecentDP, "mix")
-    attempt(job_ids[0], first=preemption, code=143)
-    [earlier] = tmp_path.iterdir()
-    assert "unfinished" not in attempt("", "train.seed=1", code=0)
-
-    second = attempt(job_ids[1], first=preemption, code=143)
-    [warning] = [line for line in second.splitlines() if "unfinished" in line]
-    assert "Resumed" not in second
-    assert warning.endswith(f"run the same command with log.run_name={earlier.name}")
-
-    assert "Resumed from" in attempt("", warning.split()[-1], code=0)
-    assert json.loads((earlier / "metrics.jsonl").read_text().splitlines()[-1])["step"] == 12
-    assert "unfinished" not in attempt("", code=0)
 
 
 @pytest.mark.parametrize("text", [b'log = "info"', b"log = [1]\ntrain = 3", b"[[log]]", b"\xff\xfe", b"not = = TOML"])

@@ -31,8 +31,9 @@ class Stopwatch:
         self._started = Instant(self._device)
 
     def stop(self, at: Instant | None = None) -> None:
-        """End a lap now, or at an earlier instant."""
-        assert self._started is not None, "start() comes first"
+        """End a lap now, or at an earlier instant. A watch that was never started has no laps."""
+        if self._started is None:
+            return
         self._unfinished.append((self._started, at or Instant(self._device)))
         self._collect()
 
