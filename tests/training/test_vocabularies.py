@@ -312,12 +312,14 @@ def test_unknown_end_of_text_token_gets_a_warning_whose_advice_works(tmp_path):
     assert np.fromfile(tmp_path / "out/val.bin", "<u2")[-1] == 0
 
 
-def test_commands_warn_about_a_run_on_ids_that_cannot_be_gpt2s(tmp_path, capsys):
+def test_run_on_ids_that_cannot_be_gpt2s_is_refused_until_their_tokenizer_is_beside_them(tmp_path, refusal):
     shards = write_shards(tmp_path / "shards", [np.arange(9000) % 1024] * 2)
     save_model(tmp_path / "best_model.pth")
     (tmp_path / "config.toml").write_text(f'data_dir = "{shards}"')
+    assert f"{shards}/" in refusal(sample.main, tmp_path, "--tokens=1")
+
+    keep_encoding(OwnEncoding({chr(256 + i): i for i in range(1024)}), shards)
     assert sample.main([str(tmp_path), "--tokens=1"]) == 0
-    assert f"warning: {shards}/" in capsys.readouterr().err
 
 
 @pytest.fixture(scope="module")
