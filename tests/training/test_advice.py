@@ -11,6 +11,7 @@ import pytest
 import torch
 
 from decent import DecentDP
+from decent.run.data_history import DataHistory
 from model import GPT
 from scripts import sample
 from tests.support.checkpoints import run_in
@@ -247,19 +248,54 @@ def test_model_of_a_version_without_a_history_is_warned_of(train, corpus):
     assert first.repeat(*keys, "log.run_name=c").count(SEEN)
 
 
-def test_same_input_in_another_directory_is_warned_of_and_a_fixed_val_is_not(train, tmp_path):
-    def prepare_entries(n_entries, out, *options):
+SMALL_RUN = ("log.run_name=a", "model.vocab_size=50304", "train.global_batch_size=1", "train.n_steps=3")
+
+
+@pytest.fixture
+def prepare_entries(tmp_path):
+    """Provide a function that prepares a text of numbered lines, and returns the override for that dataset."""
+
+    def prepare_entries(n_entries, out, *options, name="text.txt"):
         entries = (f"Entry {i}: the ferry left with {7 * i} crates on board.\n" for i in range(n_entries))
-        (tmp_path / "text.txt").write_text("".join(entries))
-        prepare("--input", "text.txt", "--lines", "--out", out, "--num-proc=1", *options, cwd=tmp_path)
+        (tmp_path / name).write_text("".join(entries))
+        prepare("--input", name, "--lines", "--out", out, "--num-proc=1", *options, cwd=tmp_path)
         return f"data_dir={tmp_path / out}"
 
-    keys = ("log.run_name=a", "model.vocab_size=50304", "train.global_batch_size=1", "train.n_steps=3")
-    first = train(*keys, prepare_entries(200, "small"))
-    assert first.repeat(prepare_entries(220, "large"), "train.n_steps=4").count(SEEN)
+    return prepare_entries
+
+
+def test_another_split_of_the_same_input_is_refused_until_its_validation_text_is_fixed(
+    train, launcher, tmp_path, prepare_entries
+):
+    first = train(*SMALL_RUN, prepare_entries(200, "small"))
+    before = {name: (first.dir / name).read_bytes() for name in ("config.toml", "metrics.jsonl", "best_model.pth")}
+    keys = (f"log_dir={first.dir.parent}", *SMALL_RUN, prepare_entries(220, "large"), "train.n_steps=4")
+
+    for way in ((), ("log.run_name=b", f"checkpoint={first.dir}"), ("log.run_name=c", f"init_from={first.dir}")):
+        refused = launcher.run(*keys, *way, "train.global_batch_size=2", n=2, code=2)
+        assert "prepare the dataset with --val" in refused.error_line()
+    assert list(first.dir.parent.glob("[bc]")) == []
+    assert {name: (first.dir / name).read_bytes() for name in before} == before
 
     (tmp_path / "unseen.txt").write_text("Nobody has been trained on this line. " * 5)
     assert not first.repeat(prepare_entries(220, "large", "--val", "unseen.txt"), "train.n_steps=5").count(SEEN)
+
+
+def test_other_input_under_the_same_name_is_only_warned_of(train, prepare_entries):
+    first = train(*SMALL_RUN, prepare_entries(200, "mine"))
+    assert first.repeat(prepare_entries(220, "mine", name="other.txt"), "train.n_steps=4").count(SEEN)
+
+
+def accept_any_validation_text():
+    DataHistory.has_other_split_of_input = False
+
+
+def test_run_that_is_already_on_another_split_resumes(train, prepare_entries):
+    first = train(*SMALL_RUN, prepare_entries(200, "mine"))
+    leaking = first.repeat(prepare_entries(220, "mine"), "train.n_steps=4", first=inject(accept_any_validation_text))
+    resumed = leaking.repeat("train.n_steps=5")
+    assert resumed.steps[-1] == 5
+    assert resumed.count(SEEN)
 
 
 # --- A best model that could not be written ---
