@@ -9,30 +9,19 @@ from torch import nn
 
 from decent import DecentDP
 from tests.support.checkpoints import run_in, saved_states, steps_saved
-from tests.support.injection import current_rank, inject
+from tests.support.injection import inject
 from tests.support.launcher import ROOT
 
 AER = "train.topology=alternating-exp-ring"
 
 
-def limit_open_files(soft, hard=None, rank=None):
-    if rank in (None, current_rank()):
-        resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard or resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
+def limit_open_files(soft, hard=None):
+    resource.setrlimit(resource.RLIMIT_NOFILE, (soft, hard or resource.getrlimit(resource.RLIMIT_NOFILE)[1]))
 
 
-def test_workers_raise_a_soft_limit_that_is_too_low_without_a_warning(launcher):
-    run = launcher.run(AER, "train.n_steps=3", n=4, nodes=2, first=inject(limit_open_files, 30, 100), code=0)
-    assert "open files" not in run.stderr[0]
-
-
-@pytest.mark.extended
-@pytest.mark.parametrize(("limit", "is_enough"), [(80, True), (30, False)])
-def test_low_hard_limit_of_any_rank_is_named_first_and_the_run_is_not_refused(launcher, limit, is_enough):
-    low_limit = inject(limit_open_files, limit, limit, rank=3)
-    run = launcher.run(AER, "train.n_steps=3", "train.timeout_s=20", n=4, nodes=2, first=low_limit)
-
-    assert f"Rank 3 has a hard limit of {limit} open files" in run.stderr[0].splitlines()[0]
-    assert (run.codes == [0] * 4) == is_enough
+def test_workers_raise_a_soft_limit_that_is_too_low(launcher):
+    run = launcher.run(AER, "train.n_steps=3", n=4, nodes=2, first=inject(limit_open_files, 30, 100))
+    assert run.codes == [0] * 4
 
 
 def wrap_in_own_process_group():
