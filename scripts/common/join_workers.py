@@ -18,7 +18,7 @@ from decent.join import admission, agent
 from decent.join.attempt import LacksMemory
 from decent.join.machine import Machine
 from decent.join.run_facts import RunFacts
-from decent.join.workers import Program, observe_variables
+from decent.join.workers import Program
 from decent.ranks.launch import Notes
 from decent.ranks.liveness import LINK_S
 from decent.settings.config_file import Table
@@ -54,9 +54,7 @@ def train(machine: Machine, settings: Table, store_port: int) -> bool:
     cfg = join_settings.to_config(settings)
     silence_limit_s = cfg.train.silence_limit_s or LINK_S
 
-    program = Program(
-        TRAIN_PY, (str(settings_path),), compiles=cfg.train.compile, sets_variables=observe_variables(TRAIN_PY)
-    )
+    program = Program(TRAIN_PY, (str(settings_path),), compiles=cfg.train.compile)
     try:
         agent.run_program(machine, program, store_port=store_port, silence_limit_s=silence_limit_s)
     except PeerError as error:
