@@ -106,6 +106,7 @@ def test_survivor_replaces_what_the_failed_save_has_left_of_an_emergency_checkpo
 
 
 @pytest.mark.slow
+@pytest.mark.timeout(400)
 @pytest.mark.parametrize("sequel", Sequel, ids=name_of)
 @pytest.mark.parametrize("cluster", CLUSTERS)
 def test_outage_may_begin_at_any_operation_of_either_save(bench, cluster, sequel):
