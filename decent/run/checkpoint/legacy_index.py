@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Sequence
+from typing import cast
 
 from decent.run.checkpoint.format import CheckpointIndex, Metadata, WorkerState
 
@@ -20,7 +21,7 @@ def upgrade_about(stored: Metadata, *, step: int, checkpoint_id: str) -> Metadat
         "joined": "ancestry" in stored or "lineage" in stored,
     }
     starts = stored.get("ancestry") or {**stored.get("lineage", {}), checkpoint_id[:12]: step}
-    return {**defaults, **stored, "ancestry": starts}
+    return cast(Metadata, {**defaults, **stored, "ancestry": starts})
 
 
 def recover_weights(saved: CheckpointIndex, any_state: WorkerState) -> Sequence[float]:
