@@ -3,6 +3,7 @@
 from collections.abc import Mapping
 
 from torch import nn
+from torch.amp import GradScaler
 
 from decent.backend import Backend, InFlight
 from decent.errors import first_line
@@ -53,6 +54,9 @@ class StateCheck:
         """
         states = {}
         for name, part in self._saved_parts.items():
+            if type(part) is GradScaler:  # Its state is a few plain numbers, and reading them would wait for the GPU.
+                continue
+
             try:
                 states[name] = part.state_dict()
             except Exception as error:
