@@ -11,6 +11,7 @@ from data.loader import TokenDataset
 from decent import World
 from decent.run.checkpoint import storage
 from decent.run.reporting import clock, run_log
+from decent.run.weights import model_code
 from model import GPT
 from tests.support.checkpoints import rewind, run_in
 from tests.support.injection import inject, replacing
@@ -35,6 +36,7 @@ def count_time_in_passes():
     now_s = 0
     queued_s = 0
     clock.time = run_log.time = SimpleNamespace(perf_counter=lambda: now_s)
+    model_code.take_probe = lambda _: None  # Otherwise its pass would be the one that compiles, before the log's time.
 
     @replacing(torch.nn.functional, "cross_entropy")
     def cross_entropy(original, *args):
