@@ -158,6 +158,13 @@ def test_foreign_tokens_are_refused_beside_an_interrupted_preparation():
     assert Path("out/train.bin").read_text() == "mine"
 
 
+def test_trial_keeps_the_parts_of_an_interrupted_preparation():
+    interrupt_preparation()
+    before = snapshot("out")
+    assert "out/.prepare" in prepare("--lines", "--limit=20", returncode=2)
+    assert snapshot("out") == before
+
+
 def test_trial_replaces_only_another_trial():
     for options in (["--limit=20"], ["--limit=30"], []):
         assert "already prepared" not in prepare("--lines", *options)
