@@ -16,7 +16,7 @@ from pydantic import BaseModel
 
 from decent.files import reading
 from decent.files.atomic import log_write_errors, new_file
-from decent.run.checkpoint.resume import set_aside_after
+from decent.run.checkpoint.candidates import set_aside_after
 from decent.run.checkpoint.storage import list_checkpoints, step_of
 from decent.run.reporting import ending
 from decent.run.saved_run import find_final_step

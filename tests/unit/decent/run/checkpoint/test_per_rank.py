@@ -4,8 +4,8 @@ import pytest
 import torch
 from torch import nn
 
+from decent.run.checkpoint.candidates import LocalPart, prefers_whole
 from decent.run.checkpoint.per_rank import fingerprint, may_differ, select_differing
-from decent.run.checkpoint.resume import LocalPart, prefers_whole
 from optim import AccumAdamW, Muon
 
 

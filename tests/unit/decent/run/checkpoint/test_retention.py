@@ -5,7 +5,7 @@ from functools import reduce
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.run.checkpoint.resume import LocalPart, sort_by_progress
+from decent.run.checkpoint.candidates import LocalPart, sort_by_progress
 from decent.run.checkpoint.retention import (
     Candidate,
     select_expendable,
