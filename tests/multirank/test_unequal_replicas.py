@@ -12,8 +12,7 @@ from decent import DecentDP, World
 from decent.codecs.base import INT1
 from decent.codecs.reference import SignRounding
 from decent.gossip.autotune import CodecChooser
-from decent.run.checkpoint import transfer
-from decent.run.checkpoint.format import Handover
+from decent.join.worker import transfer
 from tests.multirank.workers import in_workers
 from tests.support.replicas import train
 from tests.support.samples import FILES
@@ -38,7 +37,7 @@ def test_only_trainable_parameters_are_rounded_and_only_receivers_change():
     world = replace(world, sharers=(world.rank,))
     module = make_module(seed=world.rank)
     with patch.object(transfer, "PIECE_BYTES", 100):
-        transfer.send_weights_(world, module, Handover(donors=(1,), receivers=(0,)), replacements={})
+        transfer.send_weights_(world, module, donors=(1,), receivers=(0,), replacements={})
 
     expected = make_module(seed=max(1, world.rank))
     if world.rank == 0:
@@ -52,7 +51,7 @@ def test_matrices_of_any_size_arrive_within_half_a_step_of_int8():
     world = World.from_env()
     world = replace(world, sharers=(world.rank,))
     module = make_module(seed=world.rank)
-    transfer.send_weights_(world, module, Handover(donors=(1,), receivers=(0,)), replacements={}, in_int8=True)
+    transfer.send_weights_(world, module, donors=(1,), receivers=(0,), replacements={}, in_int8=True)
 
     for found, sent in zip(module.parameters(), make_module(seed=1).parameters(), strict=True):
         if world.rank == 1 or not sent.requires_grad:

@@ -12,7 +12,7 @@ import pytest
 import torch
 
 from config import load_config
-from decent.run.checkpoint.handover import MAX_MISSED_STEPS
+from decent.join.worker.handover import MAX_MISSED_STEPS
 from scripts.lab.network import build_lab
 from tests.support.checkpoints import assert_equal
 from tests.support.injection import inject

@@ -9,10 +9,11 @@ from typing import NamedTuple
 
 from loguru import logger
 
+from decent.join.worker.handover import MAX_MISSED_STEPS, find_last_common_step
 from decent.ranks.launch import machine_name
 from decent.ranks.world import World
 from decent.run.checkpoint import storage
-from decent.run.checkpoint.descent import MAX_MISSED_STEPS, Descent, find_last_common_step
+from decent.run.checkpoint.descent import Descent
 from decent.run.checkpoint.format import CheckpointIndex
 
 

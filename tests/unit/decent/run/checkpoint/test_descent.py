@@ -5,7 +5,8 @@ from pathlib import Path
 from hypothesis import given
 from hypothesis import strategies as st
 
-from decent.run.checkpoint.descent import MAX_MISSED_STEPS_ON_SLOW_LINK, MAX_STARTS, Descent, find_last_common_step
+from decent.join.worker.handover import find_last_common_step
+from decent.run.checkpoint.descent import MAX_MISSED_STEPS_ON_SLOW_LINK, MAX_STARTS, Descent
 from decent.run.checkpoint.format import CheckpointIndex
 from decent.run.checkpoint.storage import read_newest_index
 from tests.support.samples import FILES

@@ -1,10 +1,10 @@
-"""decent/run/checkpoint/handover.py: how far behind a machine may be. tests/training/ has whole runs."""
+"""decent/join/worker/handover.py: how far behind a machine may be. tests/training/ has whole runs."""
 
 import pytest
 
 from config import load_config
+from decent.join.worker.handover import missed_steps_limit
 from decent.ranks.connection import Connection
-from decent.run.checkpoint.handover import missed_steps_limit
 from tests.support.launcher import ROOT
 
 

@@ -12,12 +12,17 @@ from decent.ranks.collectives import PIECE_BYTES, Hop, are_equal, plan_transfers
 from decent.ranks.launch import machine_name
 from decent.ranks.transfer_log import log_transfer
 from decent.ranks.world import World
-from decent.run.checkpoint.format import Handover
 from decent.run.progress import announce
 
 
 def send_weights_(
-    world: World, module: nn.Module, handover: Handover, replacements: Mapping[Tensor, Tensor], *, in_int8: bool = False
+    world: World,
+    module: nn.Module,
+    *,
+    donors: Sequence[int],
+    receivers: Sequence[int],
+    replacements: Mapping[Tensor, Tensor],
+    in_int8: bool = False,
 ) -> None:
     """Overwrite the receivers' models with the donors'. A collective, in which each disk gets one copy from one donor.
 
@@ -27,17 +32,14 @@ def send_weights_(
         replacements: by parameter, what a donor sends in place of its own values.
         in_int8: whether to send the trainable matrices in int8.
     """
-    if not handover.receivers:
-        return
-
     disks, hosts = zip(*world.all_gather((min(world.ranks_on_disk), machine_name())), strict=True)
-    hops = plan_transfers(disks, holders=handover.donors, relays=())
-    hops = [hop for hop in hops if hop.destination in handover.receivers]
+    hops = plan_transfers(disks, holders=donors, relays=())
+    hops = [hop for hop in hops if hop.destination in receivers]
 
     routes = [
         f"from {hosts[source]} (rank {source}) to {hosts[destination]} (rank {destination})"
         for source, destination in hops
-        if source in handover.donors
+        if source in donors
     ]
 
     tensors = _saved_tensors(module)
@@ -54,11 +56,11 @@ def send_weights_(
         return codec.encode(pad_to_multiple(values.flatten(), GROUP)) if tensor in quantized else values
 
     templates = [template_of(tensor) for tensor in tensors]
-    is_sender = world.rank in handover.donors and any(world.rank == hop.source for hop in hops)
+    is_sender = world.rank in donors and any(world.rank == hop.source for hop in hops)
     values = [encode(tensor) for tensor in tensors] if is_sender else []
     received = send_tensors(world, templates, values, hops=hops, what=f"the model {' and '.join(routes)}")
 
-    if world.rank in handover.receivers:
+    if world.rank in receivers:
         for tensor, new_values in zip(tensors, received, strict=True):
             if tensor in quantized:
                 new_values = codec.decode(new_values)[: tensor.numel()].view(tensor.shape)

@@ -17,22 +17,87 @@ from typing import Any
 
 from loguru import logger
 
+from decent.backend import Backend, InFlight
+from decent.join.worker import transfer
 from decent.ranks.connection import Connection
 from decent.ranks.world import World
+from decent.replica.rejoining import as_rejoinable
 from decent.run import Config
-from decent.run.checkpoint import storage
-from decent.run.checkpoint.descent import (
-    MAX_MISSED_STEPS,
-    MAX_MISSED_STEPS_ON_SLOW_LINK,
-    Descent,
-    find_last_common_step,
-)
-from decent.run.checkpoint.format import CheckpointIndex, DamagedCheckpoint, Handover, WorkerState
+from decent.run.checkpoint import starts, storage
+from decent.run.checkpoint.descent import MAX_MISSED_STEPS_ON_SLOW_LINK, Descent, LastSteps
+from decent.run.checkpoint.format import CheckpointIndex, DamagedCheckpoint, WorkerState
 from decent.run.checkpoint.starts import HandoverStart
 
-WARMUP_STEPS = 20  # of a fresh optimizer's learning rate
-SLOW_TRANSFER_S = 30  # for one byte per parameter
+MAX_MISSED_STEPS = 10  # A replica that is behind pulls the others back, by its weight times the steps it has missed.
+SLOW_TRANSFER_S = 30  # for one byte per parameter. On a slower link, sending the model costs steps too.
 MAX_MISSED_FRACTION = 1 / 8  # of a run. The mean loses a part of the missed updates, which a short run cannot make up.
+
+
+class MachineHandover:
+    """The Handover of decent/run/checkpoint/starts.py.
+
+    Args:
+        origin: the run's newest checkpoint, if it has one.
+    """
+
+    def __init__(self, world: World, cfg: Config, origin: CheckpointIndex | None) -> None:
+        self._world = world
+        self._cfg = cfg
+        self._first_step = Descent.of(origin).first_step if origin else 0
+
+    def read(self, newest: CheckpointIndex, on_disk: Sequence[CheckpointIndex], *, island_size: int) -> HandoverStart:
+        """Return this rank's own state, as far as it is recent enough. A collective, which sends no model.
+
+        Raises DamagedCheckpoint if no rank can read a state that is up to date.
+
+        Args:
+            on_disk: the checkpoints on this rank's disk, the preferred one last.
+            island_size: of this run. No island may span several disks.
+        """
+        world = self._world
+        limit = missed_steps_limit(self._cfg, world.slowest_connection, first_step=self._first_step)
+        state, n_missed = _read_recent_state(world, newest, on_disk, island_size=island_size, limit=limit)
+        donors, receivers = _agree_on_roles(world, n_missed)
+        if not donors:
+            raise DamagedCheckpoint(f"{newest.path}: no machine can read a state of it")
+
+        # Ranks that are behind take the small parts, such as the log's state, from a donor, but no optimizer.
+        parts: dict[str, dict[str, Any]] = {}
+        if len(donors) < world.world_size:
+            if world.rank == donors[0]:
+                parts = {name: {} if _is_optimizer_state(part) else part for name, part in state["parts"].items()}
+            parts = world.broadcast(parts, source=donors[0])
+
+        if world.rank in receivers:
+            state = WorkerState(parts=parts, warmup_from=newest.step)
+        elif world.rank not in donors:
+            state["parts"] |= {name: part for name, part in parts.items() if part}
+
+        has_newcomers = bool(receivers) or len(world.established_ranks or ()) < world.world_size
+        return HandoverStart(newest, state, receivers=receivers, donors=donors, has_newcomers=has_newcomers)
+
+    def resume_(self, start: HandoverStart, model: Backend, in_flight: InFlight) -> None:
+        """Send the model to the ranks that have none, and let the backend continue among the new members."""
+        backend = as_rejoinable(model)
+
+        if self._world.rank in start.receivers:
+            logger.info(
+                "This machine has no recent state: it receives the model, and starts a fresh optimizer with "
+                f"{starts.WARMUP_STEPS} steps of warmup"
+            )
+        else:
+            logger.info("This machine continues from its own parameters and optimizer state")
+
+        if start.receivers:
+            transfer.send_weights_(
+                self._world,
+                model.module,
+                donors=start.donors,
+                receivers=start.receivers,
+                replacements=backend.weights_for_newcomer(in_flight),
+                in_int8=start.is_of_this_run and allows_int8(self._cfg, start.saved),
+            )
+        backend.rejoin(in_flight, step=start.saved.step, has_newcomers=start.has_newcomers)
 
 
 def missed_steps_limit(cfg: Config, slowest: Connection | None = None, *, first_step: int = 0) -> int:
@@ -76,41 +141,9 @@ def count_missed_steps(own: CheckpointIndex, newest: CheckpointIndex) -> float:
     return max(own.step, newest.step) - common_step
 
 
-def read_handover(
-    world: World,
-    newest: CheckpointIndex,
-    on_disk: Sequence[CheckpointIndex],
-    *,
-    island_size: int,
-    max_missed_steps: int,
-) -> HandoverStart:
-    """Return this rank's own state, as far as it is recent enough. A collective, which sends no model.
-
-    Raises DamagedCheckpoint if no rank can read a state that is up to date.
-
-    Args:
-        on_disk: the checkpoints on this rank's disk, the preferred one last.
-        island_size: of this run. No island may span several disks.
-    """
-    state, n_missed = _read_recent_state(world, newest, on_disk, island_size=island_size, limit=max_missed_steps)
-    roles = _agree_on_roles(world, n_missed)
-    if not roles.donors:
-        raise DamagedCheckpoint(f"{newest.path}: no machine can read a state of it")
-
-    # Ranks that are behind take the small parts, such as the log's state, from a donor. Optimizers stay where they are.
-    parts: dict[str, dict[str, Any]] = {}
-    if len(roles.donors) < world.world_size:
-        if world.rank == roles.donors[0]:
-            parts = {name: {} if _is_optimizer_state(part) else part for name, part in state["parts"].items()}
-        parts = world.broadcast(parts, source=roles.donors[0])
-
-    if world.rank in roles.receivers:
-        state = WorkerState(parts=parts, warmup_from=newest.step)
-    elif world.rank not in roles.donors:
-        state["parts"] |= {name: part for name, part in parts.items() if part}
-
-    has_newcomers = bool(roles.receivers) or len(world.established_ranks or ()) < world.world_size
-    return HandoverStart(newest, state, roles, has_newcomers)
+def find_last_common_step(a: LastSteps, b: LastSteps) -> int | None:
+    """Return the last step that two states have in common, or None if that is unknown."""
+    return max((min(a[start], b[start]) for start in a.keys() & b.keys()), default=None)
 
 
 def _read_recent_state(
@@ -129,15 +162,15 @@ def _read_recent_state(
         return {}, math.inf
 
 
-def _agree_on_roles(world: World, n_missed: float) -> Handover:
+def _agree_on_roles(world: World, n_missed: float) -> tuple[tuple[int, ...], tuple[int, ...]]:
     """Return the ranks that are up to date, and those that have no state. A collective."""
     # The ranks of an island must start alike, so a disk on which one of them has found no state counts as empty.
     missed_by_rank = world.all_gather((n_missed, world.ranks_on_disk))
     missed_steps = [max(missed_by_rank[rank][0] for rank in on_same_disk) for _, on_same_disk in missed_by_rank]
-    return Handover(
-        donors=tuple(rank for rank, n in enumerate(missed_steps) if n == 0),
-        receivers=tuple(rank for rank, n in enumerate(missed_steps) if n == math.inf),
-    )
+
+    donors = tuple(rank for rank, n in enumerate(missed_steps) if n == 0)
+    receivers = tuple(rank for rank, n in enumerate(missed_steps) if n == math.inf)
+    return donors, receivers
 
 
 def _is_optimizer_state(part: dict[str, Any]) -> bool:
