@@ -6,10 +6,10 @@ from dataclasses import replace
 import numpy as np
 
 from decent.errors import SetupError
+from decent.gossip.rounds import TOLERANCE
 from decent.ranks.groups import ensure_cpu_group
 from decent.ranks.liveness import blame_all
 from decent.ranks.world import World
-from decent.rounds import TOLERANCE
 from decent.topology import Topology, naming_round
 
 _ADVICE = "give all ranks the same graph, and draw a random one from the seed"

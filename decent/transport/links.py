@@ -9,8 +9,7 @@ from collections import Counter
 from collections.abc import Iterator
 from itertools import chain
 
-from decent.rounds import distinct_groups
-from decent.topology import Topology, consecutive_ranks, fills_two_nodes
+from decent.topology import Topology, consecutive_ranks, distinct_groups, fills_two_nodes
 
 Ranks = tuple[int, ...]
 

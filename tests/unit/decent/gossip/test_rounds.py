@@ -1,4 +1,4 @@
-"""How a user may write a round. gossip/test_plans_of_matrices.py holds the plans to its matrix."""
+"""How a user may write a round. test_plans_of_matrices.py holds the plans to its matrix."""
 
 import itertools
 import tracemalloc
@@ -15,7 +15,7 @@ from torch import nn
 from decent import build_topology
 from decent.codecs.factory import choose_codec, require_sendable
 from decent.codecs.facts import MAX_INT1_ROUNDS, int1_fits, resolve_codec
-from decent.rounds import MAX_PERIOD, is_matrices
+from decent.gossip.rounds import MAX_PERIOD, is_matrices
 from decent.simulate import mixing
 from decent.topology import TOPOLOGIES, Topology, make_symmetric, plan_group
 from tests.support.graphs import matrix_of, mixed_period, random_groups, shift, static_ring
