@@ -94,12 +94,12 @@ def test_name_of_a_checkpoint_cannot_be_a_path(friends):
 
 
 def test_paths_of_another_machines_checkpoint_are_not_opened(friends):
-    """A newcomer would look there for the tokenizer, and for the progress of a checkpoint that records none."""
+    """A newcomer would look there for the tokenizer, and for what an old checkpoint does not record."""
     private = friends.directory / "private"
     lies = [
         (str(friends.directory / "a/ours"), str(private)),
         ('"data_position"', '"unknown"'),
-        ('"int8", null', f'"int8", {{"pathlib.PosixPath": "{private}/checkpoint/step-000000003"}}'),
+        ('"topology"', '"unheard of"'),
     ]
     first = sum((inject(send_in_place_of, *lie) for lie in lies), NOTHING).on_rank(0)
 
