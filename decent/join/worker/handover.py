@@ -23,7 +23,7 @@ from decent.ranks.connection import Connection
 from decent.ranks.world import World
 from decent.replica.rejoining import as_rejoinable
 from decent.run import Config
-from decent.run.checkpoint import starts, storage
+from decent.run.checkpoint import storage, warmup
 from decent.run.checkpoint.descent import MAX_MISSED_STEPS_ON_SLOW_LINK, Descent, LastSteps
 from decent.run.checkpoint.format import CheckpointIndex, DamagedCheckpoint, WorkerState
 from decent.run.checkpoint.starts import HandoverStart
@@ -83,7 +83,7 @@ class MachineHandover:
         if self._world.rank in start.receivers:
             logger.info(
                 "This machine has no recent state: it receives the model, and starts a fresh optimizer with "
-                f"{starts.WARMUP_STEPS} steps of warmup"
+                f"{warmup.WARMUP_STEPS} steps of warmup"
             )
         else:
             logger.info("This machine continues from its own parameters and optimizer state")
