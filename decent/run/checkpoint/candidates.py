@@ -180,7 +180,8 @@ def _select_competitors(local: Iterable[Candidate], own_steps: dict[str, int], c
         # Until the run has a whole checkpoint, the one that it started from may beat its emergency checkpoints.
         if not _include_whole(own_steps) and step_of(candidate.path) < min(own_steps.values()):
             with suppress(ValueError):  # It is of another backend, whose steps did not carry over.
-                require_usable(candidate._replace(is_of_this_run=True), cfg)
+                if candidate.saved:
+                    _require_fit(candidate.saved, cfg, is_new=False)
                 competitors.append(candidate)
     return competitors
 

@@ -10,10 +10,12 @@ WARMUP_STEPS = 20
 
 @contextmanager
 def warming_up(parts: Iterable[Stateful], steps_done: int) -> Generator[None]:
-    """Lower the learning rates of all optimizers among the parts during the block. A rate that changes stays changed.
+    """Lower the learning rates of all optimizers among the parts during the block.
+
+    If an optimizer changes its own rate meanwhile, that change is kept.
 
     Args:
-        steps_done: since the handover.
+        steps_done: the number of steps since the handover.
     """
     factor = (steps_done + 1) / WARMUP_STEPS
     if factor >= 1:
