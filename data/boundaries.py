@@ -74,15 +74,15 @@ class Boundaries(NamedTuple):
 
     # --- Datasets and models ---
 
-    def of_documents(self) -> "Boundaries":
+    def of_documents(self) -> Boundaries:
         """Return the part that describes a dataset. The rest is about generating text."""
         return Boundaries(self.begin, self.end)
 
-    def as_separated(self) -> "Boundaries":
+    def as_separated(self) -> Boundaries:
         """Return of_documents(), without `end` if seen_in() has found that only `begin` separates the documents."""
         return Boundaries(self.begin, None if self.begin in self.other_ends else self.end)
 
-    def seen_in(self, sample: Ids, model: "Boundaries") -> "Boundaries":
+    def seen_in(self, sample: Ids, model: Boundaries) -> Boundaries:
         """Return the boundaries in another program's token file, whose tokenizer and model only suggest them."""
         begins = [token for token in _distinct(self.begin, model.begin) if token in sample]
         ends = [token for token in _distinct(self.end, model.end) if token in sample]
@@ -92,7 +92,7 @@ class Boundaries(NamedTuple):
         is_separated_by_begin = not ends and np.count_nonzero(sample == begin) > 1
         return Boundaries(begin, end, other_ends=_distinct(begin) if is_separated_by_begin else ())
 
-    def trained_on(self, dataset: "Boundaries") -> "Boundaries":
+    def trained_on(self, dataset: Boundaries) -> Boundaries:
         """Return the boundaries of this model after training on a dataset."""
         # Only the dataset says whether `begin` ends a document: see as_separated().
         inherited_ends = [token for token in self.ends if token != dataset.begin]
@@ -105,7 +105,7 @@ class Boundaries(NamedTuple):
         begin, end = ("" if token is None else decode([token]) for token in (self.begin, self.end))
         return f"`{begin}text{end}`"
 
-    def limited(self, n_vocab: int) -> "Boundaries":
+    def limited(self, n_vocab: int) -> Boundaries:
         """Return these boundaries without the tokens that a vocabulary of this size lacks."""
 
         def if_known(token: int | None) -> int | None:

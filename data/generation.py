@@ -27,7 +27,7 @@ def parse_generation(content: bytes, config: Table) -> Table:
     return {key: config.get(key) for key in _TOKEN_KEYS}
 
 
-def infer_boundaries(tokenizer: "Tokenizer", end: int | None, *, config: Table, generation: Table) -> Boundaries:
+def infer_boundaries(tokenizer: Tokenizer, end: int | None, *, config: Table, generation: Table) -> Boundaries:
     """Return the boundaries of a model or a tokenizer that another program has saved."""
     ends = _list_ids(generation.get("eos_token_id"))
     if end not in ends:  # They may be defaults that nobody has set.
@@ -56,7 +56,7 @@ def select_decoding(config: Table, generation: Table) -> Table | None:
     return decoding
 
 
-def find_automatic_ids(tokenizer: "Tokenizer") -> tuple[list[int], list[int]]:
+def find_automatic_ids(tokenizer: Tokenizer) -> tuple[list[int], list[int]]:
     """Return the tokens that a tokenizer puts in front of every text in transformers, and those behind it."""
     text = tokenizer.encode("", add_special_tokens=False)
     text.pad(1, pad_id=_PLACEHOLDER_ID)  # No real text is in every vocabulary.
@@ -66,7 +66,7 @@ def find_automatic_ids(tokenizer: "Tokenizer") -> tuple[list[int], list[int]]:
     return ids[:position], ids[position + 1 :]
 
 
-def list_special_ids(tokenizer: "Tokenizer", setting: object) -> list[int]:
+def list_special_ids(tokenizer: Tokenizer, setting: object) -> list[int]:
     """Return the special tokens in a setting such as eos_token_id. A default id is a word in another vocabulary."""
     registered = tokenizer.get_added_tokens_decoder()
     return [

@@ -24,8 +24,8 @@ class _Block:
     """A range of the file, with the final offset within it and the size of each piece, in the order of arrival."""
 
     start_byte: int
-    offsets: "array[int]" = field(default_factory=lambda: array("I"))
-    sizes: "array[int]" = field(default_factory=lambda: array("I"))
+    offsets: array[int] = field(default_factory=lambda: array("I"))
+    sizes: array[int] = field(default_factory=lambda: array("I"))
     pending: bytearray = field(default_factory=bytearray)
     written_bytes: int = 0
 

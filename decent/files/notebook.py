@@ -52,7 +52,7 @@ def _process_group() -> Generator[int]:
         watchdog.communicate(b"\n")
 
 
-def _follow(process: "subprocess.Popen[bytes]", group: int) -> int:
+def _follow(process: subprocess.Popen[bytes], group: int) -> int:
     """Print the output of a process as it arrives, pass interrupts on to its group, and return its exit code."""
     assert process.stdout is not None
     decoder = codecs.getincrementaldecoder("utf-8")(errors="replace")

@@ -16,9 +16,6 @@ from contextvars import ContextVar
 from fnmatch import fnmatchcase
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 RETRY_PAUSES_S = (0.2, 1, 5)
 
@@ -29,7 +26,7 @@ FINAL_ERRORS = (*_ABSENT, errno.EACCES, errno.EPERM, errno.EISDIR, errno.ENAMETO
 _may_retry = ContextVar("may_retry", default=True)
 
 
-def read_with_retries(path: Path, read: Callable[[Path], T]) -> T:
+def read_with_retries[T](path: Path, read: Callable[[Path], T]) -> T:
     """Return read(path), which is repeated after an error that may pass. An OSError that is raised names its file."""
     pauses_s = list(RETRY_PAUSES_S) if may_retry() else []
     while True:
@@ -73,7 +70,7 @@ def read_sha256(path: Path) -> str:
     return read_with_retries(path, _hash_file)
 
 
-def load_with_retries(path: Path, load: Callable[[Path], T]) -> T:
+def load_with_retries[T](path: Path, load: Callable[[Path], T]) -> T:
     """Return load(path), for a function such as torch.load, which may report a failed read as a damaged file.
 
     Its error counts only if it recurs after the whole file has been read without one. Otherwise this raises an OSError.

@@ -14,7 +14,7 @@ weights have plans of their own. Every other round, such as this ring, is *gener
 import operator
 from collections.abc import Callable, Collection, Iterable, Mapping, Sized
 from itertools import islice
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
@@ -22,7 +22,6 @@ from numpy.typing import NDArray
 Round = tuple[tuple[int, ...], ...]  # Entry i holds the sorted ranks that worker i averages, including i itself.
 Weights = tuple[tuple[float, ...], ...]  # Entry i holds the weights of those ranks. An empty tuple means equal weights.
 Matrix = NDArray[np.float64]
-G = TypeVar("G")
 
 MAX_PERIOD = 2**15  # int8's state holds the numbers of rounds in 16 bits.
 TOLERANCE = 1e-6  # for weights and their sums, which may have been computed in float32
@@ -102,7 +101,7 @@ def _list_rows(given: Any, n: int) -> list[Any]:
             )
         given = given.tolist() if hasattr(given, "tolist") else given
         rows = [given[rank] for rank in range(n)]
-    except (TypeError, LookupError):
+    except TypeError, LookupError:
         raise _malformed(n) from None
 
     if any(isinstance(row, Mapping) for row in rows):  # Its keys would pass for a group with equal weights.
@@ -116,7 +115,7 @@ def _read_weights(rows: list[Any]) -> Matrix:
         raise _malformed(n)
     try:
         return np.array([[float(weight) for weight in row] for row in rows])
-    except (TypeError, ValueError):
+    except TypeError, ValueError:
         raise _malformed(n) from None
 
 
@@ -210,7 +209,7 @@ def _share_equal(groups: Iterable[tuple[int, ...]]) -> Round:
     return tuple(first_of.setdefault(group, group) for group in groups)
 
 
-def distinct_groups(round_: Iterable[G]) -> list[G]:
+def distinct_groups[G](round_: Iterable[G]) -> list[G]:
     """Return each group once, if its members share one object. Comparing contents would take quadratic time."""
     return list({id(group): group for group in round_}.values())
 

@@ -18,7 +18,7 @@ def resolve_address(host: str, command: str = "join") -> str:
         # The resolver would read a mistyped address such as 10.77.1 as another one.
         is_numeric = host.replace(".", "").isdigit()
         address = ipaddress.IPv4Address(host if is_numeric else socket.gethostbyname(host))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise ValueError(f"{host} is neither an IPv4 address nor a known host name: give one, {example}") from None
 
     if address.is_unspecified or address.is_multicast or address.is_reserved:

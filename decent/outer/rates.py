@@ -12,7 +12,7 @@ class OuterRates(NamedTuple):
     lr: float
     momentum: float
 
-    def unless_given(self, lr: float | None, momentum: float | None) -> "OuterRates":
+    def unless_given(self, lr: float | None, momentum: float | None) -> OuterRates:
         """Return these defaults, with the values that the user has given in their place."""
         return OuterRates(self.lr if lr is None else lr, self.momentum if momentum is None else momentum)
 

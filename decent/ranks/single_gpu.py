@@ -8,17 +8,14 @@ ranks compare their hosts and their GPUs' UUIDs when they connect.
 import os
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TypeVar
 
 import torch
 
 from decent.ranks.cuda_driver import VISIBILITY_VARIABLES
 from decent.ranks.launch import Launch, explain_too_few_gpus, machine_name
 
-AnyLaunch = TypeVar("AnyLaunch", bound=Launch)
 
-
-def take_single_gpu(world: AnyLaunch, *, may_share: bool) -> AnyLaunch:
+def take_single_gpu[AnyLaunch: Launch](world: AnyLaunch, *, may_share: bool) -> AnyLaunch:
     """Return a copy in which this worker uses the only GPU that it sees, if a wrapper may have selected it."""
     wants_gpu = world.device_choice in ("auto", "cuda") and world.n_gpus > 0
     if not wants_gpu or world.world_size == 1 or torch.cuda.device_count() != 1:
@@ -47,7 +44,7 @@ def _identify_gpu(gpu: torch.device, selection: str) -> str:
 
     try:
         card = torch.cuda.get_device_properties(gpu)
-    except (RuntimeError, AssertionError):  # The GPU does not start. Its first use will report that.
+    except RuntimeError, AssertionError:  # The GPU does not start. Its first use will report that.
         return f"{host}/{selection}"
 
     # Some of AMD's cards have a placeholder for a UUID, and differ only in their PCI addresses.

@@ -109,13 +109,13 @@ class Instant:
         if self._event is not None:
             wait_for_gpu(self._event.query, timeout_s=None)
 
-    def seconds_since(self, earlier: "Instant") -> float:
+    def seconds_since(self, earlier: Instant) -> float:
         """Return the time between two instants of one device, which must have reached both."""
         if self._event is None or earlier._event is None:
             return self._host_s - earlier._host_s
         return earlier._event.elapsed_time(self._event) / 1000
 
-    def delay_after(self, other: "Instant") -> float:
+    def delay_after(self, other: Instant) -> float:
         """Wait for another instant of this device, and return how much later this one was, or 0 if it was earlier."""
         other.wait()
         return max(0.0, self.seconds_since(other))

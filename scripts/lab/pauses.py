@@ -193,7 +193,7 @@ def measure(system: System, *, keep: Path | None = None) -> dict[str, float]:
 
 
 @contextmanager
-def _open_nodes(system: System, keep: Path | None) -> Generator["_Nodes"]:
+def _open_nodes(system: System, keep: Path | None) -> Generator[_Nodes]:
     """Yield the idle nodes of a new lab. Commands that still run after the block are killed."""
     with ExitStack() as stack:
         temporary = Path(stack.enter_context(TemporaryDirectory()))  # Sockets go here, and their paths must be short.
@@ -206,7 +206,7 @@ def _open_nodes(system: System, keep: Path | None) -> Generator["_Nodes"]:
         yield stack.enter_context(closing(_Nodes(lab, system, directory, temporary)))
 
 
-def _play_four_nodes(nodes: "_Nodes") -> dict[str, float]:
+def _play_four_nodes(nodes: _Nodes) -> dict[str, float]:
     for node in range(3):
         nodes.start(node)
     nodes.wait_until_settled(since_s=0)
@@ -220,7 +220,7 @@ def _play_four_nodes(nodes: "_Nodes") -> dict[str, float]:
     return pauses_s
 
 
-def _play_two_nodes(nodes: "_Nodes") -> dict[str, float]:
+def _play_two_nodes(nodes: _Nodes) -> dict[str, float]:
     nodes.start(0)
     nodes.wait_until_settled(since_s=0)
 
@@ -233,7 +233,7 @@ def _play_two_nodes(nodes: "_Nodes") -> dict[str, float]:
     return pauses_s
 
 
-def _play_end(nodes: "_Nodes") -> float:
+def _play_end(nodes: _Nodes) -> float:
     """Return the seconds from the last step of a short run on two nodes until both commands have ended."""
     nodes.start(0, f"train.n_steps={_SHORT_RUN_STEPS}")
     nodes.wait_until_settled(since_s=0)

@@ -33,22 +33,22 @@ def record_step(n_members: int) -> None:
         print(time.time(), n_members, file=file)
 
 
-def _pad_and_record(loop_class: "type[Loop]") -> None:
+def _pad_and_record(loop_class: type[Loop]) -> None:
     next_batch = loop_class.next_batch
     poll_signals = loop_class.poll_signals
     end_step = loop_class.end_step
     compute_ends_s = 0.0
 
-    def begin(self: "Loop") -> "tuple[Tensor, Tensor]":
+    def begin(self: Loop) -> tuple[Tensor, Tensor]:
         nonlocal compute_ends_s
         compute_ends_s = time.monotonic() + STEP_S
         return next_batch(self)
 
-    def pad(self: "Loop") -> None:
+    def pad(self: Loop) -> None:
         time.sleep(max(0, compute_ends_s - time.monotonic()))
         poll_signals(self)
 
-    def end(self: "Loop", loss: "Tensor", lr: float) -> None:
+    def end(self: Loop, loss: Tensor, lr: float) -> None:
         end_step(self, loss, lr)
         if "WORLD_SIZE" in os.environ:  # A newcomer's rehearsal has none, and a rival records its own members.
             record_step(int(os.environ["WORLD_SIZE"]))
@@ -59,7 +59,7 @@ def _pad_and_record(loop_class: "type[Loop]") -> None:
 
 
 def _sleep_in_forward(llama: ModuleType) -> None:
-    def forward(self: "Llama", idx: "Tensor", targets: "Tensor") -> "tuple[None, Tensor]":
+    def forward(self: Llama, idx: Tensor, targets: Tensor) -> tuple[None, Tensor]:
         fraction = len(idx) / _REAL_BATCH_SIZE / (1 if self.training else 3)
         time.sleep(fraction * REAL_STEP_S)
         return None, 3 + 0 * self.ln_f.weight.sum()
@@ -68,7 +68,7 @@ def _sleep_in_forward(llama: ModuleType) -> None:
 
 
 def _update_cheaply(muon: ModuleType) -> None:
-    def step_(self: "Muon", group: dict[str, Any], keep: object) -> None:
+    def step_(self: Muon, group: dict[str, Any], keep: object) -> None:
         for p in group["params"]:
             self._state_of(p, group)  # The state has its real size.
             values = p.detach().view(-1)[:1024]

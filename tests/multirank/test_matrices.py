@@ -197,7 +197,7 @@ def train_and_resume(island_size):
     for model_state, optimizer_state in states:
         optimizer.load_state_dict(optimizer_state)
         resumed.load_training_state(model_state)
-        assert all(map(torch.equal, train_with_muon(resumed, optimizer, N_STEPS), final))
+        assert all(map(torch.equal, train_with_muon(resumed, optimizer, N_STEPS), final, strict=True))
     return model.topology, final
 
 

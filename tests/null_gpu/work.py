@@ -33,10 +33,10 @@ class Work:
     n_bytes: float = 0
     launches: float = 0
 
-    def __add__(self, other: "Work") -> "Work":
+    def __add__(self, other: Work) -> Work:
         return Work(*(a + b for a, b in zip(astuple(self), astuple(other), strict=True)))
 
-    def __truediv__(self, divisor: float) -> "Work":
+    def __truediv__(self, divisor: float) -> Work:
         return Work(*(value / divisor for value in astuple(self)))
 
 

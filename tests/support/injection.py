@@ -51,7 +51,7 @@ class Injection:
 
     calls: tuple[_Call, ...] = ()
 
-    def __add__(self, other: "Injection") -> "Injection":
+    def __add__(self, other: Injection) -> Injection:
         return Injection(self.calls + other.calls)
 
     def __bool__(self) -> bool:
@@ -60,15 +60,15 @@ class Injection:
     def __repr__(self) -> str:
         return " + ".join(call.description for call in self.calls)
 
-    def on_rank(self, *ranks: int) -> "Injection":
+    def on_rank(self, *ranks: int) -> Injection:
         """Make the calls only on these ranks."""
         return self._defer(f"on rank {', '.join(map(str, ranks))}", _run_on_ranks, ranks)
 
-    def at_call(self, n: int, owner: object, name: str) -> "Injection":
+    def at_call(self, n: int, owner: object, name: str) -> Injection:
         """Make the calls just before the n-th call of a class's method or of a module's function."""
         return self._defer(f"at call {n} of {name}", _run_at_call, n, owner, name)
 
-    def may_not_strike(self) -> "Injection":
+    def may_not_strike(self) -> Injection:
         """Let the test pass although these calls, or what they arm, never take effect."""
         calls = []
         for call in self.calls:
@@ -108,7 +108,7 @@ class Injection:
             finally:
                 _current_call.reset(token)
 
-    def _defer(self, condition: str, function: Callable[..., None], *args: object) -> "Injection":
+    def _defer(self, condition: str, function: Callable[..., None], *args: object) -> Injection:
         return Injection((_Call(f"{self!r} {condition}", function, (self, *args), {}),))
 
 

@@ -224,7 +224,7 @@ class Launcher:
 
     def start(
         self, place: Path, *overrides: str, torchrun: tuple[str, ...] = (), first: Injection = NOTHING, **env: str
-    ) -> "subprocess.Popen[str]":
+    ) -> subprocess.Popen[str]:
         """Start a run in fresh processes, under torchrun if its options are given. Pass the result to `finish`."""
         script, *arguments = self.arguments(None, overrides)
 
@@ -282,7 +282,7 @@ def _torchrun_variables(rank: int, *, world_size: int, local_world_size: int, po
     }
 
 
-def finish(place: Path, *processes: "subprocess.Popen[str]") -> Run:
+def finish(place: Path, *processes: subprocess.Popen[str]) -> Run:
     """Wait for processes that `Launcher.start` started in `place`. The result has their combined stderr."""
     try:
         codes = [process.wait(270) for process in processes]

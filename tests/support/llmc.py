@@ -67,7 +67,7 @@ def train(launcher, directory, *overrides, **options):
     try:
         weights = find_model(GPT2)
         tokens = tokenize(text)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise MissingInput(f"{GPT2} cannot be downloaded") from None
     if hashlib.sha256(tokens.tobytes()).hexdigest() != TOKENS_SHA256:
         raise MissingInput(f"the text is not nanoGPT's Shakespeare: set {TEXT_VARIABLE} to a copy of {TEXT_URL}")

@@ -40,7 +40,7 @@ def save_model(path: Path, *, vocab_size: int = 50304, bias: bool = False) -> GP
     return model
 
 
-def save_llama(directory: Path, **settings: object) -> "LlamaForCausalLM":
+def save_llama(directory: Path, **settings: object) -> LlamaForCausalLM:
     """Write a small Llama with transformers, and return it. Its weights are so large that every setting matters."""
     from transformers import LlamaConfig, LlamaForCausalLM
 

@@ -84,7 +84,7 @@ def _speak_(
         report_progress(n_bytes * n_done // len(pieces))
 
 
-def _running_ahead(stage: Iterator["_Piece"]) -> Iterator["_Piece"]:
+def _running_ahead(stage: Iterator[_Piece]) -> Iterator[_Piece]:
     """Yield each piece once the next has passed the stage too, so that the link stays busy during a wait for it."""
     previous = next(stage)
     for piece in stage:

@@ -107,7 +107,7 @@ def _find_views(buffer: Tensor, pieces: list[Tensor]) -> list[Tensor] | None:
         return None
 
     views = [view.view_as(piece) for view, piece in zip(buffer.flatten().split(sizes), pieces, strict=True)]
-    return views if all(map(_are_equal, views, pieces)) else None
+    return views if all(map(_are_equal, views, pieces, strict=True)) else None
 
 
 def _select_views(state: object, buffers: set[Tensor]) -> dict[str, Tensor]:

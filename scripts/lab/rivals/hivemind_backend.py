@@ -88,7 +88,7 @@ def _initial_group_bits(group_size: int) -> str:
     return str(node % 2) if group_size == 2 else ""
 
 
-def _connect(address_file: Path) -> "hivemind.DHT":
+def _connect(address_file: Path) -> hivemind.DHT:
     """Return this node's part of the distributed hash table through which the peers find each other."""
     host = socket.gethostname()
     is_first = host == "node0"

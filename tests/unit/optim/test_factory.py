@@ -115,7 +115,9 @@ def test_infinite_gradients_skip_the_step_without_a_gpu_sync(name, unscales):
             group["lr"] = 0.1 * is_finite
         if is_finite or name == "accumadamw":  # which counts a skipped step
             plain.step()
-        assert all(map(torch.equal, before, ours)) != is_finite, "multiply each change of a parameter by keep"
+        assert all(map(torch.equal, before, ours, strict=True)) != is_finite, (
+            "multiply each change of a parameter by keep"
+        )
         torch.testing.assert_close(ours, theirs, msg="multiply each change of a state by keep")
         momenta = [[o.state[p]["exp_avg"] for p in params] for o, params in ((scaled, ours), (plain, theirs))]
         torch.testing.assert_close(*momenta, msg="multiply their change by keep")

@@ -105,9 +105,9 @@ def test_batched_step_is_bitwise_that_of_each_matrix_and_leaves_the_gradients(
         for tensors in zip(weights, grads, momenta, strict=True):
             step_one_matrix_(*tensors, dtype=torch.bfloat16 if has_fast_bfloat16 else dtype, keep=keep)
 
-        assert all(map(torch.equal, params, weights))
-        assert all(map(torch.equal, optimizer.first_moments(), momenta))
-        assert all(map(torch.equal, (p.grad for p in params), grads))
+        assert all(map(torch.equal, params, weights, strict=True))
+        assert all(map(torch.equal, optimizer.first_moments(), momenta, strict=True))
+        assert all(map(torch.equal, (p.grad for p in params), grads, strict=True))
 
 
 def test_limit_clamps_adamws_momentum_on_both_sides_and_only_where_it_has_changed():
