@@ -3,12 +3,11 @@
 import json
 import re
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy from tokenizers import Tokenizer
 
 from data.boundaries import Boundaries
-
-if TYPE_CHECKING:
-    from tokenizers import Tokenizer
 
 GENERATION = "generation_config.json"
 
