@@ -1,8 +1,8 @@
 """The one rule for reading: an error of the file system is no evidence about a file.
 
 A network file system may fail for a few seconds, so a read is repeated. If the error lasts, it is raised, and never
-taken for a missing file or an empty directory. pathlib does the latter: Path.glob hides errors since Python 3.12, and
-Path.exists and Path.is_dir do since 3.14. Whatever deletes, sets aside or starts anew must use these functions instead.
+taken for a missing file or an empty directory. pathlib does the latter: Path.glob, Path.exists and Path.is_dir hide
+errors. Whatever deletes, sets aside or starts anew must use these functions instead.
 """
 
 import errno

@@ -1,4 +1,4 @@
-"""Dumping NCCL's flight recorder on request (docs/troubleshooting.md), which torch itself does only before 2.16."""
+"""Dumping NCCL's flight recorder on request (docs/troubleshooting.md), which torch itself does not offer."""
 
 import functools
 import os
@@ -14,7 +14,7 @@ from decent.ranks.waiting import start_daemon
 def dump_on_request(rank: int) -> None:
     """Dump the recorder whenever something is written to this rank's named pipe, if the user has asked for one."""
     prefix = os.environ.get("TORCH_NCCL_DEBUG_INFO_PIPE_FILE")
-    if not prefix or torch.__version__ < "2.16":
+    if not prefix:
         return
 
     path = Path(f"{prefix}{rank}.pipe")

@@ -1,7 +1,7 @@
 """The reason why NCCL has failed on a rank. torch puts it at the end of a long message, or leaves it out.
 
-torch raises an error of NCCL with different types and wordings, depending on its version and on the call. All of them
-quote NCCL's own description of the result code, so this module recognizes them by that.
+torch raises an error of NCCL with different types and wordings, depending on the call. All of them quote
+NCCL's own description of the result code, so this module recognizes them by that.
 """
 
 import ctypes

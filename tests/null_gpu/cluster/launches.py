@@ -95,9 +95,8 @@ def launch_on_cpus(launcher, config, *overrides, n=4, nodes=1, first=NOTHING):
 
 
 def read_printed(output):
-    """Return the value that a worker has printed. With torch 2.10, gloo prints lines of its own around it."""
-    [line] = [line for line in output.splitlines() if line and not line.startswith("[Gloo]")]
-    return json.loads(line)
+    """Return the value that a worker has printed."""
+    return json.loads(output)
 
 
 def sum_in_rank_order():

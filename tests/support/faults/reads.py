@@ -1,4 +1,4 @@
-"""Reads, listings and stats that fail, under a pathlib that hides their errors as that of Python 3.14 does."""
+"""Reads, listings and stats that fail."""
 
 import builtins
 import errno
@@ -6,8 +6,7 @@ import io
 import os
 import re
 import traceback
-from contextlib import contextmanager, suppress
-from pathlib import Path
+from contextlib import contextmanager
 
 import pytest
 
@@ -99,19 +98,3 @@ def _patch_reads(patch, should_fail, error_number):
 
     for module in (reading, atomic):
         patch.setattr(module, "RETRY_PAUSES_S", (0,) * (N_ATTEMPTS - 1))
-    _hide_errors_in_pathlib(patch)
-
-
-def _hide_errors_in_pathlib(patch):
-    original_glob = Path.glob
-
-    def glob(path, *args, **options):
-        with suppress(OSError):
-            os.listdir(path)  # Newer versions keep a reference to the real os.scandir.
-            yield from original_glob(path, *args, **options)
-
-    patch.setattr(Path, "glob", glob)
-    patch.setattr(Path, "exists", lambda path, **_: os.path.exists(path))
-    patch.setattr(Path, "is_dir", lambda path, **_: os.path.isdir(path))
-    patch.setattr(Path, "is_file", lambda path, **_: os.path.isfile(path))
-    patch.setattr(Path, "is_symlink", lambda path: os.path.islink(path))

@@ -33,7 +33,7 @@ def test_rank_outside_a_gloo_group_does_not_split_nccls_communicator(monkeypatch
 
 @pytest.mark.parametrize("state", [ErrorType.SUCCESS, ErrorType.COMM_ERROR, ErrorType.TIMEOUT])
 def test_plain_runtime_error_is_a_communication_error_once_nccl_has_failed(monkeypatch, state):
-    """NCCL's new backend raises one from the next operation, wherever that is started."""
+    """torch's NCCL backend raises one from the next operation, wherever that is started."""
     group = SimpleNamespace(_get_backend=lambda _: SimpleNamespace(get_error=lambda: state))
     monkeypatch.setattr(groups, "_groups", [group])
 
