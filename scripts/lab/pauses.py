@@ -1,7 +1,6 @@
 """Measure for how long the other machines of a run stand still when one joins, is killed, or loses its link.
 
     python -m scripts.lab.pauses gossip streaming --repeats 3
-    bash scripts/rivals.sh pauses torchft hivemind --repeats 3
 
 Four emulated nodes train the quick start's model on links of 5 Mbit/s, with a round trip of 60 ms and a silence limit
 of 10 s. A sleep fills each step up to 0.3 s. Three nodes start, and between stretches of steady training:
@@ -122,14 +121,6 @@ def _join_command(node: int, *settings: str) -> list[str]:
     return [sys.executable, str(ROOT / "scripts/join.py"), address_of(0), *settings, *paths]
 
 
-def _with_rival(name: str) -> System:
-    def command(node: int) -> list[str]:
-        local = ["train.global_batch_size=1", "data_dir=bin", "log_dir=disk", f"log.run_name=node{node}"]
-        return [sys.executable, "-m", "scripts.lab.rivals.worker", str(CONFIG), *SETTINGS, *local, f"--rival={name}"]
-
-    return System(command)
-
-
 SYSTEMS = {
     "gossip": _under_join(),
     "streaming": _under_join("train.backend=diloco", "train.streaming=true"),
@@ -137,8 +128,6 @@ SYSTEMS = {
     "gossip-in-succession": _under_join(n_settled_steps=2),  # No spare is ready for the kill.
     "gossip-124m": _at_real_size(),
     "streaming-124m": _at_real_size("train.backend=diloco", "train.streaming=true"),
-    "torchft": _with_rival("torchft"),
-    "hivemind": _with_rival("hivemind"),
 }
 
 

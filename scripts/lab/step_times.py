@@ -27,7 +27,7 @@ REAL_STEP_S = 5.4  # what `predict` estimates for desktops-llama.toml on one RTX
 _REAL_BATCH_SIZE = 480
 
 
-def record_step(n_members: int) -> None:
+def _record_step(n_members: int) -> None:
     """Append the time and the number of members to HOSTNAME.steps in the working directory."""
     with open(f"{socket.gethostname()}.steps", "a") as file:
         print(time.time(), n_members, file=file)
@@ -50,8 +50,8 @@ def _pad_and_record(loop_class: type[Loop]) -> None:
 
     def end(self: Loop, loss: Tensor, lr: float) -> None:
         end_step(self, loss, lr)
-        if "WORLD_SIZE" in os.environ:  # A newcomer's rehearsal has none, and a rival records its own members.
-            record_step(int(os.environ["WORLD_SIZE"]))
+        if "WORLD_SIZE" in os.environ:  # A newcomer's rehearsal has none.
+            _record_step(int(os.environ["WORLD_SIZE"]))
 
     loop_class.next_batch = begin
     loop_class.poll_signals = pad
