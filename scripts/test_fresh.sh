@@ -2,7 +2,7 @@
 # Runs the README's two commands in a fresh clone of HEAD with each given Python, and prints one row for each. The Python
 # of a virtual environment stands for a user who has activated it, so that environment gets the missing packages.
 # A Python takes about 15 minutes. The clones are made in TMPDIR, or else in /var/tmp, and removed afterwards.
-#   bash scripts/test_fresh.sh python3.11 python3.12 python3.13 python3.14
+#   bash scripts/test_fresh.sh python3.15
 set -euo pipefail
 root=$(cd "$(dirname "$0")/.." && pwd)
 
@@ -46,7 +46,7 @@ check_python() ( # PYTHON. Fails unless both commands succeed, and the quick sta
 
 for python in "${@:-}"; do
     if ! command -v "$python" >/dev/null; then
-        echo "test_fresh.sh: '$python' is not a Python: name at least one, such as python3.14" >&2
+        echo "test_fresh.sh: '$python' is not a Python: name at least one, such as python3.15" >&2
         exit 2
     fi
 done
