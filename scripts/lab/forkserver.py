@@ -7,6 +7,7 @@ and forks the workers of every run.
                <-- 0, or a worker's exit code --
 """
 
+import atexit
 import gc
 import json
 import multiprocessing
@@ -106,6 +107,7 @@ def serve() -> None:
     for module in PRELOADED_MODULES:
         import_module(module)
     gc.freeze()  # Otherwise the first garbage collection in each worker copies all imported objects.
+    atexit.register(gc.unfreeze)  # Otherwise Triton reports its frozen objects as leaks.
 
     fork = multiprocessing.get_context("fork")
     for line in sys.stdin:
