@@ -4,19 +4,30 @@ import re
 import subprocess
 import sys
 import tomllib
+from functools import partial
 
 import pytest
 from safetensors.torch import save_file
 
 from data.vocabulary import OwnEncoding, keep_encoding
-from scripts import export_hf, sample
 from tests.support.launcher import ROOT
 from tests.support.models import save_model
-from tests.unit.data.commands import run_main
 
 AUTHORS_PACKAGES = {"torch", "wandb", "tomli_w", "loguru", "datasets", "tqdm", "tiktoken", "pydantic"}
 THEIR_DEPENDENCIES = {"numpy", "huggingface_hub", "fsspec"}  # pip installs these with datasets.
 ADVICE = "install that package with pip"
+
+
+def run_without(packages, *arguments):
+    """Run a command in a process that cannot import these packages. This one may have imported them already."""
+    hide = f"import sys; sys.modules.update(dict.fromkeys({packages!r}))"
+    program = f"{hide}; from decent.__main__ import main; sys.exit(main())"
+    return subprocess.run([sys.executable, "-c", program, *arguments], cwd=ROOT, capture_output=True, text=True)
+
+
+def error_line(result):
+    assert (result.returncode, result.stderr.count("\n")) == (2, 1), result.stderr
+    return result.stderr
 
 
 @pytest.fixture
@@ -24,14 +35,7 @@ def decent():
     """Return a function that runs a command in a process that can import only the authors' packages."""
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
     hidden = {re.match(r"\w+", line)[0] for line in dependencies} - AUTHORS_PACKAGES - THEIR_DEPENDENCIES
-    program = (
-        f"import sys; sys.modules.update(dict.fromkeys({hidden!r})); from decent.__main__ import main; sys.exit(main())"
-    )
-
-    def run(*arguments):
-        return subprocess.run([sys.executable, "-c", program, *arguments], cwd=ROOT, capture_output=True, text=True)
-
-    return run
+    return partial(run_without, hidden)
 
 
 @pytest.mark.extended
@@ -59,21 +63,20 @@ def test_package_that_a_command_imports_at_its_start_is_named(decent):
     assert re.fullmatch(f"decent plot: .*matplotlib.*{ADVICE}.*\n", result.stderr)
 
 
-@pytest.mark.parametrize("module", ["safetensors.torch", "tokenizers"])
-def test_only_the_export_of_a_run_needs_more_packages(tmp_path, monkeypatch, refusal, module):
+@pytest.mark.parametrize("package", ["safetensors", "tokenizers"])
+def test_only_the_export_of_a_run_needs_more_packages(tmp_path, package):
     save_model(tmp_path / "best_model.pth", vocab_size=4096)
-    monkeypatch.setitem(sys.modules, module, None)
 
-    assert re.search(f"{module}.*{ADVICE}", refusal(export_hf.main, tmp_path, tmp_path / "hf"))
+    assert re.search(f"{package}.*{ADVICE}", error_line(run_without([package], "export_hf", tmp_path, tmp_path / "hf")))
     assert not list(tmp_path.glob("hf/*"))
-    assert sample.main([str(tmp_path), "--tokens=1"]) == 0
+    assert run_without([package], "sample", tmp_path, "--tokens=1").returncode == 0
 
 
-def test_missing_package_is_not_mistaken_for_a_damaged_tokenizer(tmp_path, monkeypatch, refusal):
+def test_missing_package_is_not_mistaken_for_a_damaged_tokenizer(decent, tmp_path):
     save_model(tmp_path / "best_model.pth")
     keep_encoding(OwnEncoding({"a": 0}), tmp_path)
     (tmp_path / "a.txt").write_text("a")
-    monkeypatch.setitem(sys.modules, "tokenizers", None)
 
-    assert ADVICE in refusal(sample.main, tmp_path)
-    assert ADVICE in run_main("--input=a.txt", "--out=out", "--tokenizer=.", cwd=tmp_path, returncode=2)
+    assert ADVICE in error_line(decent("sample", tmp_path))
+    paths = (f"--input={tmp_path}/a.txt", f"--out={tmp_path}/out", f"--tokenizer={tmp_path}")
+    assert ADVICE in error_line(decent("prepare", *paths))

@@ -196,7 +196,7 @@ def test_weights_are_built_in_memory_only_if_the_disk_refuses_another_write(tmp_
 
     def export(name, *, failing, error):
         with monkeypatch.context() as patch:
-            patch.setattr(f"safetensors.torch.{failing}", Mock(side_effect=error))
+            patch.setattr(f"scripts.export_hf.{failing}", Mock(side_effect=error))
             assert export_hf.main([str(tmp_path), str(tmp_path / name)]) == 0
 
         weights = tmp_path / name / "model.safetensors"
