@@ -1,4 +1,4 @@
-"""A process that imports libraries ahead of time, and waits for its rank. snapshot.py runs this before the script.
+"""A process that imports libraries ahead of time, and waits for its rank. start.py runs this before the script.
 
     agent   starts it . . . . . . . . . . . . . . . | sends RANK and the like | watches it like any other worker
     spare   imports | closes its direction | waits  |                         | runs the script from its first line
