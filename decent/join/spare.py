@@ -6,6 +6,7 @@
 Its arguments are the descriptor of that channel, and the modules to import. workers.py is the agent's side.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -38,6 +39,7 @@ def _import_all(libraries: list[str]) -> None:
         if codecache := sys.modules.get("torch._inductor.codecache"):
             codecache.torch_key()  # This hashes torch's sources.
     gc.freeze()
+    atexit.register(gc.unfreeze)  # Otherwise Triton reports its frozen objects as leaks.
     gc.enable()
 
 
