@@ -41,7 +41,7 @@ def command_to_prepare(dataset: str) -> str:
         # pipx and `uv tool` put the short form on PATH, but not the environment's Python.
         has_python = os.path.dirname(sys.executable) in os.get_exec_path()
         return f"python -m decent {name}" if has_python else f"decent {name}"
-    if os.path.isfile("decent/__main__.py"):  # This file may be in a SLURM job's copy of that checkout.
+    if os.path.isfile("decent/__main__.py"):
         return f"python -m decent {name}"
 
     # `python -m` finds a checkout's package only from its top directory.
