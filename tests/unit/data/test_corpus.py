@@ -254,3 +254,21 @@ def test_tokens_of_datatrove_are_named_by_every_command(tmp_path):
     for name in ("train_000001.bin", "val_000000.bin"):  # Follow the advice.
         (tmp_path / name).symlink_to(tokens)
     assert TokenDataset(tmp_path, 8, seed=1).tokens["train"].tolist() == IDS.tolist()
+
+
+@pytest.mark.parametrize(
+    "sentence",
+    [
+        "утром мы пошли в лес и долго искали дорогу домой потому что снег засыпал все следы\n",
+        "το πρωί πήγαμε στο δάσος και ψάχναμε για ώρα τον δρόμο για το σπίτι\n",
+        "早上我们去了森林，找了很久回家的路，因为雪把脚印都盖住了。\n",
+    ],
+)
+def test_gpt2s_ids_of_another_script_raise_no_doubt_but_as_low_ids_of_another_tokenizer_do(tmp_path, sentence):
+    def doubt(ids):
+        np.resize(np.array(ids, "<u2"), 10**6).tofile(tmp_path / "train.bin")
+        return corpus.doubt_tokenizer(corpus.open_split(tmp_path, "train", n_least=1))
+
+    ids = gpt2_encoding().encode_ordinary(sentence)
+    assert doubt(ids) is None
+    assert f"is above {max(ids)}" in doubt(range(max(ids) + 1))
