@@ -260,8 +260,8 @@ def test_tokens_of_datatrove_are_named_by_every_command(tmp_path):
     "sentence",
     [
         "утром мы пошли в лес и долго искали дорогу домой потому что снег засыпал все следы\n",
-        "το πρωί πήγαμε στο δάσος και ψάχναμε για ώρα τον δρόμο για το σπίτι\n",
-        "早上我们去了森林，找了很久回家的路，因为雪把脚印都盖住了。\n",
+        "το πρωί πήγαμε στο δάσος και ψάχναμε τον δρόμο προς το σπίτι\n",
+        "早上我们去了森林。找了很久回家的路。因为雪把脚印都盖住了。\n",
     ],
 )
 def test_gpt2s_ids_of_another_script_raise_no_doubt_but_as_low_ids_of_another_tokenizer_do(tmp_path, sentence):

@@ -175,12 +175,14 @@ def test_trial_replaces_only_another_trial():
     assert snapshot("out") == before
 
 
-@pytest.mark.parametrize("name", ["table", "splits"])
+@pytest.mark.parametrize(
+    "name", ["99327da9-readers/table", "99327da9-readers/splits", "f9caf77d-readers/book", "f9caf77d-readers/titles"]
+)
 def test_dataset_of_an_older_reader_is_kept_until_its_input_changes(name):
-    """One has an empty cell among its documents, and the other a README and its validation text."""
+    """The README beside each says how its documents differ from today's."""
     shutil.rmtree("texts")
-    shutil.copytree(ROOT / "tests/files/99327da9-readers" / name, ".", dirs_exist_ok=True)
-    for path in Path("texts").iterdir():
+    shutil.copytree(ROOT / "tests/files" / name, ".", dirs_exist_ok=True)
+    for path in Path("texts").rglob("*"):
         os.utime(path, (0, 0))
     before = snapshot("out")
 
@@ -191,7 +193,7 @@ def test_dataset_of_an_older_reader_is_kept_until_its_input_changes(name):
     prepare(*shlex.split(note.partition(" use ")[2]))
     assert Path("out-2/train.bin").read_bytes() != before["out/train.bin"]
 
-    for path in Path("texts").iterdir():
+    for path in Path("texts").rglob("*"):
         path.touch()
     prepare()
     assert Path("out/train.bin").read_bytes() == Path("out-2/train.bin").read_bytes()

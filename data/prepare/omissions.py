@@ -1,0 +1,93 @@
+"""Count what the input has, but the dataset does not: whole files, and the rows above a table's header."""
+
+from collections.abc import Iterable
+
+from pydantic import BaseModel
+
+from data.meta import Text
+from data.prepare.names import is_description, kind_of
+
+# The reasons to leave out a file, other than its extension.
+HIDDEN = "hidden"
+HELD_OUT = "named as held out"
+UNREADABLE = "unreadable"
+DESCRIPTION = "READMEs, licenses or metadata"
+
+_MAX_LISTED_REASONS = 10
+
+
+class _Files(BaseModel):
+    first: Text
+    count: int = 0
+    n_bytes: int = 0
+
+
+class Omissions(BaseModel, validate_assignment=True):
+    """What has been left out so far. The worker processes find a part of it, and store that with their tokens.
+
+    Attributes:
+        input_bytes: the size of all files, read or not. An archive's files count in place of the archive.
+        files: those that are not read, by the reason.
+        titles: which rows are skipped in the first of the n_titled tables that have rows above their header.
+    """
+
+    input_bytes: int = 0
+    files: dict[Text, _Files] = {}
+    titles: Text = ""
+    n_titled: int = 0
+
+    def add_file(self, path: str, n_bytes: int, reason: str | None = None) -> None:
+        """Count a file that is not read. By default, its name gives the reason."""
+        if reason is None:
+            reason = DESCRIPTION if is_description(path) else kind_of(path)[0] or "without an extension"
+        self._add_files(reason, _Files(first=path, count=1, n_bytes=n_bytes))
+
+    def add_titles(self, path: str, lines: range, first_row: str) -> None:
+        """Count a table whose header follows a title or comments in these lines."""
+        where = f"line {lines[0]}" if len(lines) == 1 else f"lines {lines[0]} to {lines[-1]}"
+        self.titles = self.titles or f"{path}, {where}, beginning with {first_row[:40]!r}"
+        self.n_titled += 1
+
+    @classmethod
+    def total(cls, parts: Iterable[Omissions]) -> Omissions:
+        """Return the sum of several counts."""
+        total = cls()
+        for part in parts:
+            total.input_bytes += part.input_bytes
+            total.titles = total.titles or part.titles
+            total.n_titled += part.n_titled
+            for reason, files in part.files.items():
+                total._add_files(reason, files)
+        return total
+
+    def describe(self) -> list[str]:
+        """Return the lines for the summary: one about the files and one about the rows, if there are any."""
+        lines: list[str] = []
+        if self.files:
+            lines.append(self._describe_files())
+        if self.n_titled:
+            others = f", and those of {self.n_titled - 1:,} more table(s)" if self.n_titled > 1 else ""
+            lines.append(f"Rows skipped above the header: {self.titles}{others}")
+        return lines
+
+    def _add_files(self, reason: str, files: _Files) -> None:
+        known = self.files.setdefault(reason, _Files(first=files.first))
+        known.count += files.count
+        known.n_bytes += files.n_bytes
+
+    def _describe_files(self) -> str:
+        by_size = sorted(self.files.items(), key=lambda item: item[1].n_bytes, reverse=True)
+        phrases: list[str] = []
+        for reason, files in by_size[:_MAX_LISTED_REASONS]:
+            example = f", such as {files.first}" if reason in (HELD_OUT, UNREADABLE, DESCRIPTION) else ""
+            phrases.append(f"{files.count:,} {reason} ({self._format_share(files.n_bytes)}{example})")
+        if n_others := sum(files.count for _, files in by_size[_MAX_LISTED_REASONS:]):
+            phrases.append(f"{n_others:,} others")
+
+        count = sum(files.count for files in self.files.values())
+        share = self._format_share(sum(files.n_bytes for files in self.files.values()))
+        return f"Files left out: {count:,}, with {share} of the input's bytes: {'; '.join(phrases)}"
+
+    def _format_share(self, n_bytes: int) -> str:
+        share = n_bytes / max(1, self.input_bytes)
+        return "<0.1%" if share < 0.001 else f"{share:.1%}"
