@@ -255,10 +255,11 @@ SMALL_RUN = ("log.run_name=a", "model.vocab_size=50304", "train.global_batch_siz
 def prepare_entries(tmp_path):
     """Provide a function that prepares a text of numbered lines, and returns the override for that dataset."""
 
-    def prepare_entries(n_entries, out, *options, name="text.txt"):
-        entries = (f"Entry {i}: the ferry left with {7 * i} crates on board.\n" for i in range(n_entries))
-        (tmp_path / name).write_text("".join(entries))
-        prepare("--input", name, "--lines", "--out", out, "--num-proc=1", *options, cwd=tmp_path)
+    def prepare_entries(n_entries, out, *options, subject="ferry", by_line=True):
+        entries = (f"Entry {i}: the {subject} left with {7 * i} crates on board.\n" for i in range(n_entries))
+        (tmp_path / "text.txt").write_text("".join(entries))
+        layout = ["--lines"] if by_line else []
+        prepare("--input=text.txt", *layout, "--out", out, "--num-proc=1", *options, cwd=tmp_path)
         return f"data_dir={tmp_path / out}"
 
     return prepare_entries
@@ -283,7 +284,12 @@ def test_another_split_of_the_same_input_is_refused_until_its_validation_text_is
 
 def test_other_input_under_the_same_name_is_only_warned_of(train, prepare_entries):
     first = train(*SMALL_RUN, prepare_entries(200, "mine"))
-    assert first.repeat(prepare_entries(220, "mine", name="other.txt"), "train.n_steps=4").count(SEEN)
+    assert first.repeat(prepare_entries(220, "mine", subject="barge"), "train.n_steps=4").count(SEEN)
+
+
+def test_single_text_that_has_grown_is_trained_on_without_a_warning(train, prepare_entries):
+    first = train(*SMALL_RUN, prepare_entries(200, "mine", by_line=False))
+    assert not first.repeat(prepare_entries(400, "mine", by_line=False), "train.n_steps=4").count(SEEN)
 
 
 def accept_any_validation_text():
