@@ -14,7 +14,8 @@ import pyarrow.parquet as pq
 import pytest
 
 from data.loader import TokenDataset
-from data.prepare.sources import hub_dataset, local_files
+from data.prepare.hub_source import hub_dataset
+from data.prepare.sources import local_files
 from data.tokenizer import gpt2_encoding
 from tests.unit.data.commands import run_main
 
