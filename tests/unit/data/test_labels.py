@@ -8,6 +8,7 @@ import pytest
 
 from data.labels import list_labels, relate
 from data.meta import read_meta
+from decent.run.data_position import find_position
 from tests.support.launcher import ROOT
 from tests.unit.data.commands import run_main
 
@@ -113,3 +114,10 @@ def test_dataset_and_model_without_a_sample_are_compared_by_the_name_of_the_inpu
     shutil.rmtree("second")
     assert relation(old_labels, "texts") == "same input"
     assert relate(old_labels, read_meta(old_dir), list_labels("second", read_meta("second"))) == "same input"
+
+
+def test_stored_samples_are_comparable_with_todays():
+    stored = ROOT / "tests/files/line_sample"
+    [version] = find_position(stored / "best_model.pth")["datasets"]
+    assert relate(["other"], read_meta(stored / "data"), version["labels"]) == "same input"
+    assert relation(version["labels"], *write_files(12)) == "same input"
