@@ -41,18 +41,17 @@ class LineSample:
 
     def __init__(self, checksums: Iterable[int] = ()) -> None:
         self._checksums = set(checksums)
+        self._max_crc = 2**32  # A line with a higher CRC cannot enter the sample, so it needs no whole checksum.
 
     def add(self, text: str) -> None:
-        # Unrelated texts share short lines, such as headings. The high bit lets those count only if others are few.
-        self._checksums.update(
-            [
-                (len(line) < _MIN_DISTINCTIVE_BYTES) << 63 | zlib.crc32(line) << 31 | zlib.adler32(line) >> 1
-                for line in map(bytes.strip, text.encode(errors="replace").splitlines())
-                if line
-            ]
-        )
-        if len(self._checksums) > 64 * _LINES_PER_DATASET:
-            self._checksums = set(self.lowest())
+        lines = map(bytes.strip, text.encode(errors="replace").splitlines())
+        max_crc = self._max_crc
+        self._checksums.update(_checksum(line) for line in lines if zlib.crc32(line) <= max_crc and line)
+
+        if len(self._checksums) > 4 * _LINES_PER_DATASET:
+            lowest = self.lowest()
+            self._checksums = set(lowest)
+            self._max_crc = lowest[-1] >> 31
 
     def lowest(self) -> list[int]:
         """Return the sample in ascending order."""
@@ -61,6 +60,12 @@ class LineSample:
     def format(self) -> str:
         """Return the sample as meta.json stores it. The checksums have equal widths, so they sort as strings too."""
         return " ".join(f"{checksum:016x}" for checksum in self.lowest())
+
+
+def _checksum(line: bytes) -> int:
+    # Unrelated texts share short lines, such as headings. The high bit lets those count only if there are few others.
+    is_short = len(line) < _MIN_DISTINCTIVE_BYTES
+    return is_short << 63 | zlib.crc32(line) << 31 | zlib.adler32(line) >> 1
 
 
 def list_labels(data_dir: str | Path, meta: Meta | None) -> list[str]:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from data.labels import list_labels, relate
+from data.labels import LineSample, list_labels, relate
 from data.meta import read_meta
 from decent.run.data_position import find_position
 from tests.support.launcher import ROOT
@@ -114,6 +114,17 @@ def test_dataset_and_model_without_a_sample_are_compared_by_the_name_of_the_inpu
     shutil.rmtree("second")
     assert relation(old_labels, "texts") == "same input"
     assert relate(old_labels, read_meta(old_dir), list_labels("second", read_meta("second"))) == "same input"
+
+
+def test_sample_does_not_depend_on_the_order_or_the_division_of_the_lines():
+    lines = [*map(str, range(5000)), *entries(5000).splitlines()]
+    whole = LineSample()
+    whole.add("\n".join(reversed(lines)))
+
+    piecewise = LineSample()
+    for line in lines:
+        piecewise.add(line)
+    assert piecewise.lowest() == whole.lowest()
 
 
 def test_stored_samples_are_comparable_with_todays():
