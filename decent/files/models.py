@@ -141,7 +141,7 @@ def list_vocabularies(path: Path) -> list[Path]:
     """Return the files and directories that may hold a model's tokenizer: the model's first, then its dataset's."""
     # A run's checkpoint directory may be a link to another disk, which has no tokenizer.
     path = Path(os.path.abspath(path)) if _read_run_config(path) else path.resolve()
-    run_dir = _find_run_directory(path)
+    run_dir = find_run_directory(path)
     model_file = find_model_file(path)
 
     # A run's best_model.pth holds the same tokenizer as its directory, which can be read without torch. In any other
@@ -157,7 +157,7 @@ def list_vocabularies(path: Path) -> list[Path]:
     return [place for place in dict.fromkeys(places) if reading.is_accessible(place)]
 
 
-def _find_run_directory(path: Path) -> Path:
+def find_run_directory(path: Path) -> Path:
     """Return the directory of a model, or for RUN/checkpoint and RUN/checkpoint/STEP the directory RUN."""
     directory = path if reading.is_directory(path) else path.parent
     for candidate in (directory, directory.parent):
@@ -168,12 +168,12 @@ def _find_run_directory(path: Path) -> Path:
 
 def _read_run_config(path: Path) -> dict[str, Any]:
     """Return the configuration of the run of train.py that a path belongs to, or {} if there is none."""
-    return read_settings(_find_run_directory(path))
+    return read_settings(find_run_directory(path))
 
 
 def _guess_datasets(model_file: Path) -> list[Path]:
     """Return the directories in which a model's training data may be."""
-    run_dir = _find_run_directory(model_file)
+    run_dir = find_run_directory(model_file)
     if data_dir := _read_run_config(model_file).get("data_dir"):
         # A relative data_dir starts where the run was launched, which is usually two levels above log/RUN.
         return [Path(data_dir), run_dir.parent.parent / data_dir]
