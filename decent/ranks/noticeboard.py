@@ -1,4 +1,4 @@
-"""Short notices between the survivors of a failure, whose process groups no longer work.
+"""Short notices between ranks that cannot use their process groups, such as the survivors of a failure.
 
 A notice is sent over the failure detector's links (keepalive.py). It replaces its sender's previous one.
 """
@@ -26,6 +26,11 @@ class Noticeboard:
         self._latest: dict[int, bytes] = {}
         self._was_silent: dict[int, bool] = {}  # of each link that has ended
         self._lock = threading.Lock()
+        self._listener: Callable[[bytes], None] | None = None
+
+    def listen(self, listener: Callable[[bytes], None] | None) -> None:
+        """Have the failure detector's thread call a function with every notice, in place of the previous function."""
+        self._listener = listener
 
     def post(self, notice: bytes) -> None:
         """Send one short line to all ranks that can still be reached, without blocking."""
@@ -37,8 +42,11 @@ class Noticeboard:
             return Notices(dict(self._latest), has_left=frozenset(self._was_silent), has_died=has_died)
 
     def record_line(self, rank: int, line: bytes) -> None:
+        notice = line.removeprefix(PREFIX)
         with self._lock:
-            self._latest[rank] = line.removeprefix(PREFIX)
+            self._latest[rank] = notice
+        if listener := self._listener:
+            listener(notice)
 
     def record_end(self, rank: int, *, was_silent: bool) -> None:
         with self._lock:

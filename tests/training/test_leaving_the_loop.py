@@ -1,0 +1,151 @@
+"""A program ends its run early: with loop.stop() on any rank, or with `break` on all."""
+
+import signal
+from unittest.mock import Mock
+
+import pytest
+import torch
+
+from decent.join.attempt import Attempt, Ending
+from decent.ranks.launch import Notes
+from decent.ranks.signals import StopRequest
+from decent.run import outcome
+from tests.support.checkpoints import SAVING, assert_equal, names_saved, run_in, saved_states
+from tests.support.friends import Friends
+from tests.support.injection import inject, replacing
+from tests.support.launcher import timeless
+from tests.support.user_edits import after_backward, before_step, edit_program, insert_before
+
+pytestmark = pytest.mark.extended
+
+BACKENDS = pytest.mark.parametrize("backend", ["train.backend=pytorchddp", "train.backend=decentdp"])
+at_top = insert_before("            if loop.checkpoint_is_due:")
+
+
+def stop_at(step):
+    return before_step(f"if world.rank == 1 and loop.step == {step}: loop.stop()")
+
+
+def assert_continues_like_an_undisturbed_run(launcher, place, *keys, **options):
+    whole = launcher.compare_with(*SAVING, *keys, n=2)
+    resumed = run_in(place, launcher, *SAVING, *keys, n=2, code=0, **options)
+    assert timeless(resumed) == timeless(whole)
+    assert_equal([state.get("model") for state in saved_states(resumed)], [x.get("model") for x in saved_states(whole)])
+
+
+def forbid_repeating_the_trial():
+    outcome.end_interrupted_trial = Mock(side_effect=AssertionError("a sweep would repeat this trial"))
+
+
+@BACKENDS
+@pytest.mark.parametrize("eval_interval", [100, 1])
+def test_one_rank_stops_all_and_the_same_command_continues(launcher, tmp_path, backend, eval_interval):
+    options = edit_program(tmp_path / "fork", stop_at(2))
+    keys = (backend, f"log.eval_interval={eval_interval}")
+    first = options["first"] + inject(forbid_repeating_the_trial)
+    env = {"DECENT_FINISHED_MARKER": str(tmp_path / "finished")}
+    place = tmp_path / "log"
+
+    run = run_in(place, launcher, *SAVING, *keys, n=2, code=0, env=env, **options | {"first": first})
+    last_step = int(names_saved(place)[-1])
+    assert 3 <= last_step <= 3 + StopRequest.LAG
+    assert f"stopped the run after step {last_step}" in run.stderr[0]
+    assert not (tmp_path / "finished").exists(), "the next job of a chain still needs the copy of the code"
+    assert_continues_like_an_undisturbed_run(launcher, place, *keys, **options)
+
+
+def test_stop_in_the_last_steps_lets_the_run_finish(launcher, tmp_path):
+    run = launcher.run(*SAVING, n=2, code=0, **edit_program(tmp_path / "fork", stop_at(11)))
+    assert timeless(run) == timeless(launcher.compare_with(*SAVING, n=2))
+    assert "The run has finished" in run.stderr[0]
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGUSR1, 0)])
+@pytest.mark.parametrize("leaving", [stop_at(2), before_step("if loop.step == 9: break")], ids=["stop", "break"])
+def test_signal_in_the_same_steps_keeps_its_effect(launcher, tmp_path, leaving, number, code):
+    """It arrives too late for the ranks to agree on it during the steps."""
+    is_leaving = "loop.is_over or loop.step == 9"
+    send = at_top(f"if world.rank == 1 and ({is_leaving}): __import__('signal').raise_signal({int(number)})")
+    options = edit_program(tmp_path / "fork", leaving, send)
+    run = launcher.run("log.eval_interval=100", n=2, code=code, **options)
+    assert "Stopping on request" in run.stderr[0]
+
+
+@pytest.mark.linux
+@pytest.mark.parametrize("leaving", [stop_at(1), before_step("if loop.step == 6: break")], ids=["stop", "break"])
+def test_no_machine_restarts_its_workers_under_join(launcher, tmp_path, leaving):
+    friends = Friends(launcher, tmp_path, "model.n_embd=16")
+    friends.train("ab", until=12, **edit_program(tmp_path / "fork", leaving))
+
+    for machine in "ab":
+        assert int(names_saved(tmp_path / machine)[-1]) <= 6
+        assert Attempt(Notes(tmp_path / machine / "notes")).outcome.ending is Ending.FINISHED
+
+
+@BACKENDS
+@pytest.mark.parametrize(
+    ("leaving", "saved"),
+    [
+        (before_step("if loop.step == 7: break"), ["5", "7"]),
+        (at_top("if loop.step == 5: return 0"), ["5"]),
+        (before_step("if loop.step == 7: return loop.finish()"), ["5", "7"]),
+        (before_step("if loop.step == 7: __import__('time').sleep(world.rank); world.barrier(); break"), ["5", "7"]),
+    ],
+    ids=["break", "return before the save", "finish", "one rank is late"],
+)
+def test_leaving_between_two_steps_saves_the_last(launcher, tmp_path, backend, leaving, saved):
+    place = tmp_path / "log"
+    run = run_in(place, launcher, *SAVING, backend, n=2, code=0, **edit_program(tmp_path / "fork", leaving))
+    assert names_saved(place) == saved
+    assert "patience" not in run.stderr[0]
+    assert_continues_like_an_undisturbed_run(launcher, place, backend)
+
+
+def test_loop_that_fetches_its_batch_ahead_still_finishes(launcher, tmp_path):
+    """As in nanoGPT, the next batch is there before the evaluation and the end."""
+    fetch = "batch = next(iter(loop.next_batch, None), None)"
+    options = edit_program(tmp_path / "fork", ("train.py", "x, y = loop.next_batch()", "x, y = batch"), at_top(fetch))
+    run = launcher.run(*SAVING, n=2, code=0, **options)
+    assert timeless(run) == timeless(launcher.compare_with(*SAVING, n=2))
+    assert "The run has finished" in run.stderr[0]
+
+
+def fill_the_disk():
+    @replacing(torch, "save")
+    def save(_original, *_args, **_options):
+        raise OSError("no space left")
+
+
+def test_break_whose_step_cannot_be_saved_fails(launcher, tmp_path):
+    options = edit_program(tmp_path / "fork", before_step("if loop.step == 3: break"))
+    run = launcher.run(code=1, **options | {"first": options["first"] + inject(fill_the_disk)})
+    assert "The last step was not saved" in run.stderr[0]
+
+
+@BACKENDS
+def test_leaving_inside_a_step_saves_nothing_and_names_the_newest_step(launcher, tmp_path, backend):
+    place = tmp_path / "log"
+    options = edit_program(tmp_path / "fork", after_backward("if loop.step == 7: break"))
+    run = run_in(place, launcher, *SAVING, backend, n=2, code=0, **options)
+    assert names_saved(place) == ["5"]
+    assert "the newest saved step is 5" in run.stderr[0]
+
+
+@BACKENDS
+@pytest.mark.parametrize(
+    "edits",
+    [
+        [before_step("if world.rank == 0 and loop.step == 7: break")],
+        [before_step("if world.rank == 0 and loop.step == 7: return loop.finish()")],
+        [at_top("if world.rank == 0 and loop.step == 10: break")],
+        [before_step("if world.rank == 0 and loop.step == 7: break"), before_step("world.barrier()")],
+    ],
+    ids=["the other trains", "finish", "the other saves", "the other is in its own collective"],
+)
+def test_rank_that_leaves_alone_saves_no_whole_checkpoint_and_nobody_waits(launcher, tmp_path, backend, edits):
+    """The launcher kills a rank that waits for train.timeout_s, which is ten minutes."""
+    place = tmp_path / "log"
+    run = run_in(place, launcher, *SAVING, backend, n=2, **edit_program(tmp_path / "fork", *edits))
+    assert run.codes == [0, 1]
+    assert "not on all ranks, so the newest saved step is 5" in run.stderr[0]
+    assert [name for name in names_saved(place) if "left" not in name] == ["5"]
