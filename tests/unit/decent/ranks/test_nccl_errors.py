@@ -1,4 +1,4 @@
-"""decent/ranks/nccl_errors.py, with the errors that torch 2.14 and 2.16 raise for a failed call of NCCL."""
+"""decent/ranks/nccl_errors.py, with the errors that torch raises for a failed call of NCCL."""
 
 import pytest
 import torch.distributed as dist
@@ -10,18 +10,18 @@ from decent.ranks.nccl_errors import NcclError, find_nccl_error, select_cause
 
 RESULT = "unhandled cuda error (run with NCCL_DEBUG=INFO for details)"
 REMOTE = "remote process exited or there was a network error"
-OLD_BACKEND = "NCCL error in: /pytorch/NCCLUtils.cpp:92, {}, NCCL version 2.30.7\nncclError: Failed.\nLast error:\n{}"
+CHECK_FAILED = "NCCL error in: /pytorch/NCCLUtils.cpp:92, {}, NCCL version 2.30.7\nncclError: Failed.\nLast error:\n{}"
 
 
 @pytest.mark.parametrize(
     ("error", "reason"),
     [
-        (dist.DistBackendError(OLD_BACKEND.format(RESULT, "quoted")), "unhandled cuda error: quoted"),
-        (dist.DistBackendError(OLD_BACKEND.format(RESULT, "")), "unhandled cuda error: asked for"),
+        (dist.DistBackendError(CHECK_FAILED.format(RESULT, "quoted")), "unhandled cuda error: quoted"),
+        (dist.DistBackendError(CHECK_FAILED.format(RESULT, "")), "unhandled cuda error: asked for"),
         (RuntimeError(f"NCCL Error 1: {RESULT}"), "unhandled cuda error: asked for"),
         (RuntimeError(f"NCCL GroupEnd failed: {RESULT} \nNCCL Last Error: quoted"), "unhandled cuda error: quoted"),
         (RuntimeError(f"Failed to initialize NCCL communicator: {RESULT}"), "unhandled cuda error: asked for"),
-        (dist.DistBackendError(OLD_BACKEND.format(REMOTE, "quoted")), f"{REMOTE}: quoted"),
+        (dist.DistBackendError(CHECK_FAILED.format(REMOTE, "quoted")), f"{REMOTE}: quoted"),
     ],
 )
 def test_reason_is_found_behind_our_own_errors(monkeypatch, error, reason):
