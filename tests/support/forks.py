@@ -66,6 +66,7 @@ UNTRAINED = Refusal("the original has no values for the new parameters", "lacks 
 ANOTHER_FUNCTION = {"export_hf": NOT_GPT2, "baseline": OTHER_LOGITS}
 MORE_PARAMETERS = {"export_hf": NOT_GPT2, "baseline": UNTRAINED}
 UNUSED_POSITIONS = Refusal("the original's position embeddings would be left unused", "wpe.weight")
+MERGED = Refusal("only one of the original's two tensors could be used", "are one parameter in this model")
 PATCHED = Refusal("the commands do not run train.py, and so lack its change", "what train.py did to the model")
 
 NO_SCHEDULE = ("train.py", 'group["lr"] = lr * group["lr_factor"]', "pass")
@@ -279,6 +280,10 @@ FORKS = {
             ["evaluate", "sample", "export_hf"], PATCHED._replace(advice=(in_model(GELU, "x.relu()"),))
         ),
     ),
+    "shared layers": Fork(
+        [model_lines(BLOCK_INIT, "self.ln_2 = self.ln_1")],
+        refusals=dict.fromkeys(["branch", "fine-tuning", "baseline"], MERGED),
+    ),
     # The optimizer and its schedule
     "Muon beside AdamW": Fork(
         [
@@ -329,6 +334,16 @@ FORKS = {
         is_quick=True,
     ),
 }
+
+# It evaluates before it saves, as CONTRIBUTING.md advises for a state that depends on an evaluation.
+_SAVE = "            if loop.checkpoint_is_due:\n                loop.save()"
+PLATEAU = [
+    NO_SCHEDULE,
+    before_loading("from torch.optim.lr_scheduler import ReduceLROnPlateau"),
+    before_loading('stateful["plateau"] = plateau = ReduceLROnPlateau(optimizer, patience=0, threshold=0.9)'),
+    ("train.py", _SAVE, "            pass"),
+    insert_before("            if loop.is_over:")(f'    plateau.step(log.last["val_loss"])\n{_SAVE}'),
+]
 
 # tests/files/setup_code/ holds a run of this program.
 STORED_FORK = [
