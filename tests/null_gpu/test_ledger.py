@@ -27,9 +27,9 @@ def count_phases(config):
     return {phase: dict(zip(header[1:], map(float, cells), strict=True)) for phase, *cells in rows}
 
 
-# The ceilings are 2% above the launches and 1% above the bytes of torch 2.14.1.
+# The ceilings are 2% above the launches and 1% above the bytes of torch 2.16.
 @pytest.mark.parametrize(
-    ("config", "max_launches", "max_gb"), [("short-gpt2-small", 385, 25.0), ("decent-gpt2-small", 159, 20.0)]
+    ("config", "max_launches", "max_gb"), [("short-gpt2-small", 376, 25.0), ("decent-gpt2-small", 159, 20.0)]
 )
 def test_step_stays_below_its_ceilings(config, max_launches, max_gb):
     phases = count_phases(config)
