@@ -7,7 +7,7 @@ if TYPE_CHECKING:
     from config import LRSchedule
 
 
-def lr_at(step: int, schedule: LRSchedule, n_steps: int) -> float:
+def lr_at(step: int, schedule: "LRSchedule", n_steps: int) -> float:
     """Return the learning rate of a 0-based step. A linear warmup is followed by one of these:
 
         cosine     cosine decay (Loshchilov & Hutter 2017)
