@@ -6,9 +6,9 @@ from typing import NamedTuple
 
 import torch
 
+from decent.diloco.streaming.stream import StreamingMean
 from decent.run.checkpoint.optimizer_state import OptimizerState
 from decent.run.evaluator import Evaluator
-from decent.streaming.stream import StreamingMean
 from tests.combinations import promises
 from tests.combinations.space import Case, n_replicas
 from tests.combinations.trial import Trial

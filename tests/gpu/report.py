@@ -9,8 +9,8 @@ import torch
 from config import load_config
 from decent.ranks.cuda_driver import _driver_version
 from decent.run.hardware.gpus import identify_gpu
-from decent.runtime_model import mean_step_s
 from scripts.common import hardware
+from scripts.common.runtime_model import mean_step_s
 from tests.support.launcher import ROOT
 
 # One GPU's part of the paper's run on 16. The second evaluation covers only steps that include no compilation.

@@ -7,7 +7,7 @@ import torch
 from torch import nn
 
 from decent import DiLoCo, World
-from decent.outer import blocking
+from decent.diloco import blocking
 from decent.ranks.collectives import are_equal
 from tests.multirank.workers import bytes_received, in_workers
 

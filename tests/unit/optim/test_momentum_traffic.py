@@ -5,10 +5,10 @@ import torch
 
 from config import load_config
 from decent.run.hardware.memory import MOMENTUM_COPIES, exchange_bytes
-from decent.runtime_model import Work
 from model import GPT
 from optim import build_optimizer
 from scripts.common.hardware import configured_method
+from scripts.common.runtime_model import Work
 from tests.support.launcher import ROOT
 
 

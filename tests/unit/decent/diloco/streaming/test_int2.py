@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from decent.codecs.facts import INT2_BYTES, INT2_GROUP
-from decent.codecs.int2 import TwoBits
+from decent.diloco.streaming.int2 import TwoBits
 
 CODEC = TwoBits(torch.device("cpu"))
 

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-from decent.outer.small import SmallValues
+from decent.diloco.small import SmallValues
 from decent.replica.flat import FlatParameters, find_padding, find_spans
 
 

@@ -10,7 +10,7 @@ This is algorithm 1 of Douillard et al. 2023, "DiLoCo: Distributed Low-Communica
 Between two outer steps, a rank trains its x_i with its own, inner optimizer. The two variants differ only in when d
 arrives, and for which parameters.
 
-Blocking DiLoCo (outer/blocking.py) averages all parameters in every H-th exchange(), while all ranks wait.
+Blocking DiLoCo (blocking.py) averages all parameters in every H-th exchange(), while all ranks wait.
 
 Streaming DiLoCo (streaming/; Douillard et al. 2025, arXiv 2501.18512) splits the parameters into H fragments. In every
 step, it averages one fragment in the background, in two bits per value with error feedback:
@@ -25,7 +25,7 @@ step, it averages one fragment in the background, in two bits per value with err
     background                                 └─ d of fragment 1 ─┘           └─ d of fragment 2 ─┘
 
 All ranks get the same d, so they all hold the same z and v. By default, both variants exempt small tensors, such as
-gains and biases, on which the outer step would overshoot: their d is exact, and z <- z - d (outer/small.py).
+gains and biases, on which the outer step would overshoot: their d is exact, and z <- z - d (small.py).
 """
 
 from collections.abc import Mapping
@@ -35,18 +35,18 @@ import torch
 from torch import Tensor, nn
 
 from decent.backend import InFlight
-from decent.outer.arguments import DEFAULT_EVERY, parse_arguments, size_of_ddp_groups, weights_of
-from decent.outer.blocking import BlockingMean
-from decent.outer.mean import Change, MeanChange
-from decent.outer.rates import OuterRates
-from decent.outer.state import OuterState
+from decent.diloco.arguments import DEFAULT_EVERY, parse_arguments, size_of_ddp_groups, weights_of
+from decent.diloco.blocking import BlockingMean
+from decent.diloco.mean import Change, MeanChange
+from decent.diloco.rates import OuterRates
+from decent.diloco.state import OuterState
+from decent.diloco.streaming.exchange import FragmentExchange
+from decent.diloco.streaming.stream import StreamingMean
 from decent.ranks.connection import Connection
 from decent.ranks.waiting import mark
 from decent.replica.base import Replica
 from decent.replica.flat import find_views
 from decent.replica.wrapping import require_wrappable
-from decent.streaming.exchange import FragmentExchange
-from decent.streaming.stream import StreamingMean
 
 
 @torch.no_grad()

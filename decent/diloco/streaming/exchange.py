@@ -30,12 +30,12 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from decent.codecs.facts import INT2_BYTES, INT2_GROUP
-from decent.codecs.int2 import TwoBits
-from decent.outer.small import SmallValues
+from decent.diloco.small import SmallValues
+from decent.diloco.streaming.int2 import TwoBits
+from decent.diloco.streaming.message import Message, as_groups, as_values, count_exact_rows
+from decent.diloco.streaming.plan import Chunk, split_fragment
 from decent.ranks.groups import CLOSED, close_at_end, transport_device
 from decent.ranks.world import World
-from decent.streaming.message import Message, as_groups, as_values, count_exact_rows
-from decent.streaming.plan import Chunk, split_fragment
 from decent.topology import build_topology
 from decent.transport.background import Instant, Thread
 from decent.transport.channel import Channel, Handshake, Swap

@@ -39,10 +39,6 @@ INT1_ITEMSIZE = CODECS["int1"].bytes_per_value
 # Streaming DiLoCo is modeled as a topology in which all workers average, and send directly to each other.
 ALL_TO_ALL = "all-to-all"
 
-_MAX_AVERAGING_FRACTION = 0.05  # of the time between two evaluations
-SLOW_AVERAGING_S = 60  # If an exact mean would take longer, the last one is sent in float16.
-_NEGLIGIBLE_AVERAGING_S = 0.1
-
 
 @dataclass(frozen=True)
 class Cluster:
@@ -178,11 +174,6 @@ def mean_step_s(cluster: Cluster, work: Work, method: Method) -> float:
     # The first cycle is a warmup: it begins with all workers in lockstep.
     ends = end_times(cluster, work, method, slowness).mean(axis=1)
     return float(ends[-1] - ends[cycle - 1]) / n_steps
-
-
-def is_mean_affordable(mean_s: float, between_evaluations_s: float) -> bool:
-    """Return whether averaging the models for an evaluation takes a small enough part of the time."""
-    return mean_s <= max(_NEGLIGIBLE_AVERAGING_S, _MAX_AVERAGING_FRACTION * between_evaluations_s)
 
 
 def averaging_s(cluster: Cluster, work: Work, method: Method) -> float:

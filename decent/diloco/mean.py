@@ -6,8 +6,8 @@ from typing import NamedTuple, Protocol
 from torch import Tensor
 
 from decent.backend import InFlight
-from decent.outer.arguments import DEFAULT_EVERY
-from decent.outer.rates import OuterRates
+from decent.diloco.arguments import DEFAULT_EVERY
+from decent.diloco.rates import OuterRates
 from decent.transport.background import Instant
 
 

@@ -10,8 +10,8 @@ import torch.distributed as dist
 from torch import nn
 
 from decent.codecs.base import CommDtype, parse_comm_dtype
-from decent.outer.rates import BLOCKING_RATES
-from decent.outer.small import is_small
+from decent.diloco.rates import BLOCKING_RATES
+from decent.diloco.small import is_small
 from decent.ranks.world import World, warn_on_rank_0
 from decent.replica.flat import select_trainable
 from decent.replica.wrapping import parse_count, require_valid_shares

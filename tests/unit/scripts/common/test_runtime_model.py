@@ -1,4 +1,4 @@
-"""decent/runtime_model.py: invariants of the prediction, and its error against measurements."""
+"""scripts/common/runtime_model.py: invariants of the prediction, and its error against measurements."""
 
 import time
 from dataclasses import replace
@@ -9,8 +9,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from decent import build_topology
-from decent.runtime_model import Cluster, Method, Work, choose_every, end_times, predict, ring_volume
 from decent.topology import plan_group
+from scripts.common.runtime_model import Cluster, Method, Work, choose_every, end_times, predict, ring_volume
 
 AER = "alternating-exp-ring"
 TOPOLOGIES = ("complete", "exp", "ring", AER)

@@ -9,10 +9,10 @@ from torch.nn.functional import pad
 
 from decent.backend import InFlight, Traffic
 from decent.codecs.int8 import GROUP, AbsmaxInt8
-from decent.outer.arguments import Arguments
-from decent.outer.mean import Change, MeanChange
-from decent.outer.rates import BLOCKING_RATES, OuterRates
-from decent.outer.state import OuterState
+from decent.diloco.arguments import Arguments
+from decent.diloco.mean import Change, MeanChange
+from decent.diloco.rates import BLOCKING_RATES, OuterRates
+from decent.diloco.state import OuterState
 from decent.ranks.groups import transport_device
 from decent.ranks.liveness import blame_all
 from decent.ranks.waiting import wait_for_collectives, wait_for_work

@@ -13,8 +13,8 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from decent.codecs.facts import INT2_GROUP
-from decent.codecs.int1 import SCALE_BYTES
-from decent.streaming.plan import Chunk
+from decent.diloco.streaming.int2 import SCALE_BYTES
+from decent.diloco.streaming.plan import Chunk
 
 
 class Message:

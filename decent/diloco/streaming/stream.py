@@ -10,14 +10,14 @@ from typing import Literal
 import torch
 
 from decent.backend import InFlight, Traffic
-from decent.outer.mean import Change, MeanChange
-from decent.outer.rates import OuterRates, default_outer_rates
-from decent.outer.state import OuterState, restore_
+from decent.diloco.mean import Change, MeanChange
+from decent.diloco.rates import OuterRates, default_outer_rates
+from decent.diloco.state import OuterState, restore_
+from decent.diloco.streaming.exchange import FragmentExchange
 from decent.ranks.collectives import synchronize_
 from decent.ranks.connection import Connection
 from decent.ranks.liveness import blame_all
 from decent.ranks.world import World
-from decent.streaming.exchange import FragmentExchange
 from decent.transport.background import Instant
 from decent.transport.tuner import Tuner
 

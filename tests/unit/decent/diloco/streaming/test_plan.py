@@ -4,8 +4,8 @@ from itertools import product
 
 import pytest
 
-from decent.outer.rates import default_outer_rates
-from decent.streaming.plan import split_fragment
+from decent.diloco.rates import default_outer_rates
+from decent.diloco.streaming.plan import split_fragment
 
 
 @pytest.mark.parametrize("n_fragments", [1, 3, 1000])

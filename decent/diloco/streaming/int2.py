@@ -11,7 +11,7 @@ minimum distortion"). s is fitted by least squares, so |d - Q(d)| <= |d| for any
 import torch
 from torch import Tensor
 
-from decent.codecs.int1 import SCALE_BYTES
+SCALE_BYTES = 2  # A scale is a bfloat16.
 
 _SMALL_LEVEL = 3
 _LARGE_LEVEL = 10
