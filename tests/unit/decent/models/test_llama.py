@@ -10,7 +10,7 @@ from transformers import AutoModelForCausalLM, AutoTokenizer
 
 from config import ModelConfig
 from decent.models.facts import LlamaArchitecture
-from decent.models.llama import Llama, Rotation
+from decent.models.llama.llama import Llama, Rotation
 from scripts import evaluate, export_hf, sample
 from scripts.load_model import load_gpt
 from tests.support.models import LLAMA_SETTINGS, save_llama
@@ -204,7 +204,7 @@ def test_export_has_the_logits_and_the_chat_template_of_the_original(tmp_path):
 )
 def test_modified_llama_is_not_exported(tmp_path, monkeypatch, refusal, capsys, method, replacement):
     save_with_tokenizer(tmp_path)
-    monkeypatch.setattr(f"decent.models.llama.{method}", replacement)
+    monkeypatch.setattr(f"decent.models.llama.llama.{method}", replacement)
     capsys.readouterr()
     assert "only plain Llama can be exported" in refusal(export_hf.main, tmp_path, tmp_path / "exported")
 

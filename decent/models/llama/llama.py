@@ -1,8 +1,8 @@
 """The Llama language model (Touvron et al. 2023), as LlamaForCausalLM in transformers computes it.
 
 Read it beside model.py, which has GPT-2 in the same order and with the same symbols. In addition, D is the size of a
-head, and K the number of heads of keys and values. facts.py refuses the variants that this file lacks, such as an
-untied output layer or scaled rotary positions.
+head, and K the number of heads of keys and values. ../facts.py refuses the variants that this file lacks, such as
+an untied output layer or scaled rotary positions.
 """
 
 import math
@@ -15,8 +15,8 @@ from torch import Tensor, nn
 
 from decent.models.base import LanguageModel
 from decent.models.facts import LlamaArchitecture
+from decent.models.llama.weights import load_llama_weights_
 from decent.models.sampling import Past, extend_cache_
-from decent.models.weights import load_llama_weights_
 
 if TYPE_CHECKING:
     from config import ModelConfig
