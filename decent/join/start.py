@@ -13,7 +13,7 @@ from pathlib import Path
 from decent.files.snapshot import enter_directory_of, find_copy, run_script  # That module is running already.
 lazy from decent.errors import first_line
 lazy from decent.join.attempt import Attempt, Ending, Outcome
-lazy from decent.ranks.launch import Launch
+lazy from decent.ranks.launch import Launcher
 
 
 def main() -> None:
@@ -34,7 +34,7 @@ def main() -> None:
 
 def _report_uncaught(error: Exception, script: str) -> None:
     """Tell the launcher of an error that the script could not report itself, such as one in its imports."""
-    attempt = Attempt.of(Launch.from_env())
+    attempt = Attempt.of(Launcher.from_env())
     if attempt.outcome is None:
         message = f"{Path(script).name} raised {type(error).__name__}: {first_line(error)}"
         attempt.end(Outcome(Ending.OWN_ERROR, message))

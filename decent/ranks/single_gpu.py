@@ -12,10 +12,11 @@ from dataclasses import replace
 import torch
 
 from decent.ranks.cuda_driver import VISIBILITY_VARIABLES
-from decent.ranks.launch import Launch, explain_too_few_gpus, machine_name
+from decent.ranks.launch import machine_name
+from decent.ranks.placement import Placement, explain_too_few_gpus
 
 
-def take_single_gpu[AnyLaunch: Launch](world: AnyLaunch, *, may_share: bool) -> AnyLaunch:
+def take_single_gpu[AnyPlacement: Placement](world: AnyPlacement, *, may_share: bool) -> AnyPlacement:
     """Return a copy in which this worker uses the only GPU that it sees, if a wrapper may have selected it."""
     wants_gpu = world.device_choice in ("auto", "cuda") and world.n_gpus > 0
     if not wants_gpu or world.world_size == 1 or torch.cuda.device_count() != 1:

@@ -183,7 +183,7 @@ def test_run_killed_at_random_times_is_bitwise_identical(launcher, tmp_path, cas
         is_during_startup = kill % 4 == 0
         train_and_kill(after_step=0 if is_during_startup else latest_step() + 1, delay_s=rng.uniform(0, 0.3))
 
-    # A kill during find_sharers() leaves its hidden directory next to the run's.
+    # A kill during find_ranks_on_disk() leaves its hidden directory next to the run's.
     for probe in list(tmp_path.glob("killed*/.*")):
         shutil.rmtree(probe)
 

@@ -13,7 +13,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent import World
+from decent.ranks.launch import Launcher
 from decent.run.checkpoint.manager import GOSSIP_LAG_STEPS
+from decent.run.hardware.batch_split import BatchSplit
 from decent.run.start import resolve_topology
 from scripts.lab.network import build_lab
 from tests.support.faults.startup import pace_steps
@@ -55,7 +57,7 @@ def test_log_says_that_no_node_can_join(launcher, store_stays):
 
 @given(n=st.integers(1, 500), world_size=st.integers(1, 64))
 def test_local_batch_sizes_differ_by_at_most_one(n, world_size):
-    rows = [replace(WORLD, rank=rank, world_size=world_size).rows(n) for rank in range(world_size)]
+    rows = [BatchSplit(n, world_size).rows(rank) for rank in range(world_size)]
     assert [i for part in rows for i in range(n)[part]] == list(range(n))
     sizes = [part.stop - part.start for part in rows]
     assert max(sizes) - min(sizes) <= 1
@@ -75,7 +77,7 @@ def test_topology_adapts_to_the_number_of_nodes(tmp_path, monkeypatch, n_nodes, 
     monkeypatch.setattr(World, "all_gather", lambda _, value: [value])
     monkeypatch.setattr(World, "broadcast", lambda _, value, source: value)
     cfg, world = make_config(tmp_path, topology="alternating-exp-ring"), replace(WORLD, world_size=n_nodes)
-    assert resolve_topology(replace(world, max_restarts=9), cfg)[1].train.topology == name
+    assert resolve_topology(replace(world, launcher=Launcher(max_restarts=9)), cfg)[1].train.topology == name
     if name == "exp":
         with pytest.raises(ValueError, match="alternating-exp-ring"):
             resolve_topology(world, cfg)

@@ -1,20 +1,19 @@
 """Per-worker batch sizes on heterogeneous hardware. tests/multirank covers their effect on the averages."""
 
 import re
-from dataclasses import replace
 
 import pytest
 import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from decent.run.hardware.batch_split import BatchSplit
 from decent.run.hardware.load_balance import divide
 from decent.run.weights.pretrained import open_model
 from tests.support.checkpoints import rewind, run_in, saved_states
 from tests.support.faults.speed import slow_forward
 from tests.support.injection import inject
 from tests.support.launcher import STILL, timeless
-from tests.support.run_dirs import WORLD
 
 pytestmark = pytest.mark.extended
 
@@ -35,10 +34,10 @@ def test_moving_a_sequence_to_another_worker_would_not_shorten_the_step(seconds,
 
 @given(st.lists(st.integers(1, 50), min_size=1, max_size=9), st.integers(1, 4))
 def test_local_batch_sizes_are_proportional_to_the_shares(shares, factor):
-    ranks = [replace(WORLD, rank=rank, world_size=len(shares), shares=tuple(shares)) for rank in range(len(shares))]
-    rows = [rank.rows(factor * sum(shares)) for rank in ranks]
+    split = BatchSplit(factor * sum(shares), len(shares), tuple(shares))
+    rows = [split.rows(rank) for rank in range(len(shares))]
     assert [part.stop - part.start for part in rows] == [factor * n for n in shares]
-    assert ranks[0].mean_rows(factor * sum(shares), len(shares)) == pytest.approx(factor * sum(shares) / len(shares))
+    assert split.mean_in_island(0, len(shares)) == pytest.approx(factor * sum(shares) / len(shares))
 
 
 @pytest.mark.parametrize(

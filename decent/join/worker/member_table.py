@@ -1,12 +1,11 @@
 """The table of a `decent join` run's machines, and the line below it that names the slowest link."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import replace
 from typing import NamedTuple
 
 from decent.files.terminal import align_columns
 from decent.join.worker.link_probe import Connection, MeasuredPair, link_of
-from decent.ranks.world import World
+from decent.run.hardware.batch_split import BatchSplit
 
 _CLEARLY_SLOWER = 1.5  # A machine is named as the limit if all others have this many times its bandwidth.
 
@@ -21,13 +20,13 @@ class Member(NamedTuple):
 
 
 def format_table(
-    machines: Sequence[Member], measured: Sequence[MeasuredPair], *, world: World, batch_size: int
+    machines: Sequence[Member], measured: Sequence[MeasuredPair], *, split: BatchSplit, own_rank: int
 ) -> list[str]:
-    """Return the lines of a table with one row per machine. `world` has the ranks' final shares of the batch."""
+    """Return the lines of a table with one row per machine."""
     rows = [["Host", "Address", "Ranks", "GPUs", "Share of the batch", "Bandwidth", "Round trip", ""]]
     for machine in machines:
         link = link_of(machine.id, measured)
-        rows.append(_describe_machine(machine, link, world=world, batch_size=batch_size))
+        rows.append(_describe_machine(machine, link, split=split, own_rank=own_rank))
     return align_columns(rows)
 
 
@@ -50,21 +49,20 @@ def describe_limit(slowest_pair: MeasuredPair, measured: Sequence[MeasuredPair],
     return f"The link {where} is the slowest, and limits the traffic: {_format_bandwidth(slowest)}"
 
 
-def _describe_machine(machine: Member, link: Connection | None, *, world: World, batch_size: int) -> list[str]:
+def _describe_machine(machine: Member, link: Connection | None, *, split: BatchSplit, own_rank: int) -> list[str]:
     first_rank = machine.ranks[0]
     last_rank = machine.ranks[-1]
-    start = replace(world, rank=first_rank).rows(batch_size).start
-    stop = replace(world, rank=last_rank).rows(batch_size).stop
+    batch_size = sum(split.local_batch_size(rank) for rank in machine.ranks)
 
     return [
         machine.name,
         machine.address,
         f"{first_rank}-{last_rank}" if last_rank > first_rank else str(first_rank),
         machine.gpus,
-        f"{stop - start} ({(stop - start) / batch_size:.0%})",
+        f"{batch_size} ({batch_size / split.global_batch_size:.0%})",
         _format_bandwidth(link) if link else "-",
         f"{1e3 * link.round_trip_s:,.0f} ms" if link else "-",
-        "(this machine)" if world.rank in machine.ranks else "",
+        "(this machine)" if own_rank in machine.ranks else "",
     ]
 
 

@@ -32,7 +32,7 @@ def send_weights_(
         replacements: by parameter, what a donor sends in place of its own values.
         in_int8: whether to send the trainable matrices in int8.
     """
-    disks, hosts = zip(*world.all_gather((min(world.ranks_on_disk), machine_name())), strict=True)
+    disks, hosts = zip(*world.all_gather((world.disk.writer, machine_name())), strict=True)
     hops = plan_transfers(disks, holders=donors, relays=())
     hops = [hop for hop in hops if hop.destination in receivers]
 

@@ -98,8 +98,8 @@ def hide_shared_directory(n_looks):
     With 0 looks for rank 0's marker, the mount's cache hides the other nodes for good.
     """
 
-    @replacing(start, "find_sharers")
-    def find_sharers(_, world, log_dir):
+    @replacing(start, "find_ranks_on_disk")
+    def find_ranks_on_disk(_, world, log_dir):
         return (world.rank,)
 
     shared_bucket.is_on_fuse = lambda path: True
