@@ -12,7 +12,7 @@ from typing import Any
 ROOT = Path(__file__).resolve().parents[1]
 sys.path.insert(0, str(ROOT))
 
-from config import BACKENDS, Config, KeyFacts, Section
+from config import BACKENDS, Config, Section, TrainConfig
 from scripts.common.command_line import make_parser
 
 HEAD = """# Configuration
@@ -64,7 +64,8 @@ def tables(section: Section, name: str = "") -> Iterator[str]:
             continue
         shown_default = "unset" if default is None else f"`{json.dumps(default)}`"
         row = f"| `{key}` | {values(schema)} | {shown_default} | {schema['description']} |"
-        rows_by_heading.setdefault(heading + _backend_note(key, section.key_facts()[key]), []).append(row)
+        note = _backend_note(key) if isinstance(section, TrainConfig) else ""
+        rows_by_heading.setdefault(heading + note, []).append(row)
 
     for title, rows in rows_by_heading.items():
         yield from ["", f"## {title}", "", "| Key | Values | Default | Description |", "|---|---|---|---|", *rows]
@@ -72,17 +73,16 @@ def tables(section: Section, name: str = "") -> Iterator[str]:
         yield from tables(table, f"{name}.{key}" if name else key)
 
 
-def _backend_note(key: str, key_facts: KeyFacts) -> str:
-    """Return the suffix of the heading for a key that only some backends use, or else an empty string."""
-    if key in ("fragments", "island_size"):
-        return ', with `backend = "decentdp"` or `streaming = true` only'
+def _backend_note(key: str) -> str:
+    """Return the suffix of the heading for a key of [train] that only some backends use, or else an empty string."""
+    users = [name for name in BACKENDS if key in TrainConfig.keys_used_by(name)]
+    if not users or key in TrainConfig.CHOSEN_BY:
+        return ""
 
-    backends = [
-        f'"{backend}"'
-        for backend, facts in BACKENDS.items()
-        if key in facts.keys or (facts.gossips and key_facts.needs_gossip)
-    ]
-    return f", with `backend = {' or '.join(backends)}` only" if backends else ""
+    conditions = [f'`backend = "{name}"`' for name in users if name != "streaming"]
+    if "streaming" in users and "diloco" not in users:
+        conditions.append("`streaming = true`")
+    return f", with {' or '.join(conditions)} only"
 
 
 def values(schema: dict[str, Any]) -> str:

@@ -1,84 +1,46 @@
 """Which keys of a file an override makes obsolete, as train.optim.name=muon does with train.optim.accum_steps."""
 
-from collections.abc import Callable, Collection, Mapping
-from typing import NamedTuple, Protocol
+from collections.abc import Mapping
 
 from decent.settings.config_file import Table, get_value, set_value_
+from decent.settings.schema import Section
 
 
-class Method(Protocol):
-    """config.BackendFacts."""
+def drop_obsolete_keys_(table: Table, changes: Mapping[str, object], schema: type[Section], prefix: str = "") -> None:
+    """Remove from a file's table what belongs to the choices that overrides replace.
 
-    @property
-    def keys(self) -> tuple[str, ...]: ...
-
-    @property
-    def gossips(self) -> bool: ...
-
-    @property
-    def streams(self) -> bool: ...
-
-
-class OverrideRules(NamedTuple):
-    """What the rules need to know about a schema. All keys are dotted, unless they are said to be of one table.
-
-    Attributes:
-        defaults: the value of every key.
-        keys_by_name: for each key that names a choice, the keys of its table that apply to only one value of it.
-        gossip_keys: the keys that only backends that gossip use.
-        defaults_by_streaming: the defaults of the keys of [train] that depend on train.streaming, by its value.
-        find_method: returns the method for values of train.backend and train.streaming, or None for an unknown one.
+    Args:
+        changes: The overrides, by their dotted keys.
+        schema: The class of the table at `prefix`, such as "train.". Its nested tables are included.
     """
+    if schema.CHOSEN_BY:
+        before = {name: get_value(table, prefix + name) for name in schema.CHOSEN_BY}
+        after = {name: changes.get(prefix + name, value) for name, value in before.items()}
+        values = {name: get_value(table, prefix + name) for name in schema.model_fields}
+        for name in _list_obsolete_keys(schema, values, before=before, after=after):
+            set_value_(table, prefix + name, None)
 
-    defaults: Mapping[str, object]
-    keys_by_name: Mapping[str, Mapping[str, tuple[str, ...]]]
-    gossip_keys: Collection[str]
-    defaults_by_streaming: Mapping[str, Mapping[bool, object]]
-    find_method: Callable[[str, object], Method | None]
+    for name, field in schema.model_fields.items():
+        if isinstance(field.annotation, type) and issubclass(field.annotation, Section):
+            drop_obsolete_keys_(table, changes, field.annotation, f"{prefix}{name}.")
 
-    def choice(self, table: Table, name: str) -> str:
-        """Return a string value of a table that is not validated yet, or the key's default if there is none."""
-        value = get_value(table, name)
-        return value if isinstance(value, str) else str(self.defaults[name])
 
-    def drop_obsolete_keys_(self, table: Table, changes: Mapping[str, object]) -> None:
-        """Remove the keys of a file's table that no longer apply after these overrides."""
-        self._drop_keys_of_replaced_backend_(table, changes)
-        self._drop_keys_of_replaced_names_(table, changes)
+def _list_obsolete_keys(schema: type[Section], values: Table, *, before: Table, after: Table) -> list[str]:
+    """Return the keys to remove from `values` if those in schema.CHOSEN_BY change from `before` to `after`."""
+    old_choice = schema.find_choice(before)
+    new_choice = schema.find_choice(after)
+    if old_choice is None or new_choice is None or old_choice == new_choice:
+        return []
 
-    def _drop_keys_of_replaced_names_(self, table: Table, changes: Mapping[str, object]) -> None:
-        """If overrides replace the file's architecture, optimizer or schedule, remove the keys of the old one."""
-        for name_key, keys_by_name in self.keys_by_name.items():
-            table_name = name_key.rpartition(".")[0]
-            if name_key not in changes:
-                continue
+    old_keys = schema.keys_used_by(old_choice)
+    new_keys = schema.keys_used_by(new_choice)
+    obsolete = [name for name in old_keys if name not in new_keys]
 
-            old_name = self.choice(table, name_key)
-            new_name = changes[name_key] or self.defaults[name_key]  # None restores the default.
-            if new_name != old_name:
-                for name in keys_by_name.get(old_name, ()):
-                    set_value_(table, f"{table_name}.{name}", None)
-
-    def _drop_keys_of_replaced_backend_(self, table: Table, changes: Mapping[str, object]) -> None:
-        """If overrides replace the file's backend or its streaming, remove the keys that no longer apply."""
-        old = self._method_of(table)
-        for name in changes.keys() & {"train.backend", "train.streaming"}:
-            set_value_(table, name, changes[name])
-        new = self._method_of(table)
-
-        if not (old and new):  # A name is unknown, which validation reports.
-            return
-
-        for name in set(old.keys) - set(new.keys):
-            set_value_(table, f"train.{name}", None)
-        if old.gossips and not new.gossips:
-            for name in self.gossip_keys:
-                set_value_(table, name, None)
-
-        # A run's config.toml spells out the old method's defaults, which must not override the new one's.
-        for name, defaults in self.defaults_by_streaming.items():
-            if old.streams != new.streams and get_value(table, f"train.{name}") == defaults[old.streams]:
-                set_value_(table, f"train.{name}", None)
-
-    def _method_of(self, table: Table) -> Method | None:
-        return self.find_method(self.choice(table, "train.backend"), get_value(table, "train.streaming"))
+    # A run's config.toml spells out the old choice's defaults, which must not override the new one's.
+    defaults = vars(schema())
+    for name in new_keys:
+        old_default = schema.default_of(name, defaults | before)
+        new_default = schema.default_of(name, defaults | after)
+        if old_default != new_default and values[name] == old_default:
+            obsolete.append(name)
+    return [name for name in obsolete if values[name] is not None]

@@ -2,9 +2,9 @@
 
 from collections.abc import Callable
 
-from config import BACKENDS, Config
+from config import BACKENDS, Config, TrainConfig
 
-BACKEND_KEYS = ["streaming", *(key for facts in BACKENDS.values() for key in facts.keys)]
+BACKEND_KEYS = [key for key in TrainConfig.model_fields if any(key in facts.keys for facts in BACKENDS.values())]
 
 # The last two do not select a method, but they rule out islands.
 _KEYS = ["backend", "topology", "comm_dtype", *BACKEND_KEYS, "share_gpus", "topology_node_size"]
