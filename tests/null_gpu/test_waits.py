@@ -10,7 +10,7 @@ from tests.support.injection import inject, replacing
 pytestmark = [pytest.mark.null_gpu, pytest.mark.timeout(600)]
 
 EXPECTED_WAITS = {
-    "run_log.py: _read_loss",  # in every tenth step
+    "loop.py: _check_loss",  # in every tenth step
     "metrics.py: _read_from_devices",  # for a progress line
 }
 LLAMA = "model.architecture=llama model.n_kv_heads=1 train.optim.name=muon"
@@ -44,7 +44,7 @@ def test_step_waits_for_the_gpu_only_to_log(launcher, tmp_path, card, keys):
                 for step in [steps[0], *outer_steps]:
                     step.waits.discard("collectives.py: checksum")
             for step in steps:
-                if "run_log.py: _read_loss" in step.waits:  # Reading float16's loss scale then costs no further wait.
+                if "loop.py: _check_loss" in step.waits:  # Reading float16's loss scale then costs no further wait.
                     step.waits.discard("early_stopping.py: check")
             assert set().union(*(step.waits for step in steps)) == EXPECTED_WAITS
 

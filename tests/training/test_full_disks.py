@@ -50,8 +50,8 @@ def test_older_checkpoint_gives_way_once_for_all_ranks_and_only_on_the_full_disk
 def report_last_save():
     @replacing(Checkpoints, "running")
     @contextmanager
-    def running(original, checkpoints):
-        with original(checkpoints):
+    def running(original, checkpoints, **options):
+        with original(checkpoints, **options):
             yield
         print(f"saved here: {checkpoints.is_saved_here}, error: {checkpoints.last_error}", file=sys.stderr)
 

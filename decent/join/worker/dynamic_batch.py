@@ -16,13 +16,11 @@ MIN_DYNAMIC_BATCH_SIZE = 2  # torch.compile gives a batch of one sequence a grap
 class DynamicBatch:
     """Marks the batch dimension of a backend's inputs as dynamic, before they reach the compiled module inside.
 
-    Attributes:
-        doubles_single_sequences: whether a batch of one is computed as two equal sequences, which have the same mean
-            loss and gradient. A device that only ever takes one at a time does without.
+    A batch of one is computed as two equal sequences, which have the same mean loss and gradient.
     """
 
     def __init__(self, backend: nn.Module) -> None:
-        self.doubles_single_sequences = True
+        self._doubles_single_sequences = True
         backend.register_forward_pre_hook(self._mark_inputs)
 
         # Under DDP, the compiler would split the graph, so that an island's all-reduce overlaps with backward.
@@ -33,9 +31,13 @@ class DynamicBatch:
         if hasattr(triton_config, "mix_order_reduction_non_strict_mode"):  # It is not public, so a version may lack it.
             triton_config.mix_order_reduction_non_strict_mode = True
 
+    def limit_to(self, micro_batch_size: int) -> None:
+        """Note the most sequences that the device takes at a time. If that is one, no batch is doubled."""
+        self._doubles_single_sequences = micro_batch_size > 1
+
     def _mark_inputs(self, _backend: nn.Module, inputs: tuple[object, ...]) -> tuple[object, ...]:
         has_targets = len(inputs) > 1 and isinstance(inputs[1], Tensor)
-        may_double = self.doubles_single_sequences and has_targets  # Without them, the caller wants the logits.
+        may_double = self._doubles_single_sequences and has_targets  # Without them, the caller wants the logits.
         return tuple(mark_batch(x, may_double=may_double) if _is_batch(x) else x for x in inputs)
 
 

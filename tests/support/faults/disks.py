@@ -43,8 +43,8 @@ def finish_saves_at_once():
     """Imitate a disk that is faster than a step."""
 
     @replacing(Checkpoints, "save")
-    def save(original, checkpoints, *args):
-        original(checkpoints, *args)
+    def save(original, checkpoints, *args, **options):
+        original(checkpoints, *args, **options)
         checkpoints.wait()
 
 
