@@ -5,6 +5,7 @@ import re
 import pytest
 
 from scripts.lab import speedup
+from tests.support.docs import commands
 from tests.support.launcher import ROOT
 
 
@@ -19,7 +20,7 @@ def test_steps_are_interpolated_in_their_logarithm_and_never_extrapolated():
 
 def test_command_in_the_docs_prints_their_table(monkeypatch, capsys):
     page = (ROOT / "docs/results/loss.md").read_text()
-    [arguments] = re.findall(r"python -m scripts.lab.speedup (.*)", page)
+    [arguments] = re.findall(r"python -m scripts.lab.speedup (.*)", "\n".join(commands()))
     monkeypatch.chdir(ROOT)
     assert speedup.main(arguments.split()) == 0
     assert capsys.readouterr().out in page
