@@ -1,8 +1,8 @@
 """The facts about each codec that the rest of the program needs. This file does not import torch."""
 
-from typing import NamedTuple
+from typing import Literal, NamedTuple
 
-from decent.topology import SIGN_GROUP, Topology, naming_round
+from decent.topology import SIGN_GROUP, Topology, max_int8_fragments, naming_round
 
 
 class CodecFacts(NamedTuple):
@@ -54,13 +54,8 @@ CODECS = {
 MAX_INT1_ROUNDS = 16
 
 
-def resolve_codec(name: str, topology: Topology) -> str:
-    """Return what a name in CODECS means on a topology. Raises a ValueError if its rounds cannot send that."""
-    if name == "auto" and topology.general_rounds:
-        return "bfloat16"
-    if name == "auto" and not int1_fits(topology):
-        return "int8"
-
+def require_codec_fits(name: str, topology: Topology) -> None:
+    """Raise a ValueError if a topology's rounds cannot send a codec in CODECS, other than "auto"."""
     if CODECS[name].is_stateful:
         require_no_general_round(topology, name)
     if name == "int1" and not int1_fits(topology):
@@ -69,7 +64,18 @@ def resolve_codec(name: str, topology: Topology) -> str:
             f'comm_dtype = "int1" would keep half a copy of the model for each: use "int8" or "bfloat16", or at most '
             f"{_max_int1_rounds(topology)} such rounds"
         )
-    return name
+
+
+def limit_int8_fragments(n_islands: int, fragments: int | Literal["auto"], int1_floor: int = 1) -> int:
+    """Return the most fragments that int8 may need on a link, above which "auto" takes int1.
+
+    Args:
+        fragments: The value that the user has asked for. With a number, int1 only has to be faster.
+        int1_floor: The fragments that int1 needs for its computation alone.
+    """
+    if fragments == "auto":
+        return max_int8_fragments(n_islands) * int1_floor
+    return max(fragments, int1_floor)
 
 
 def int1_fits(topology: Topology) -> bool:

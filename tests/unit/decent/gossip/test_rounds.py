@@ -14,7 +14,7 @@ from torch import nn
 
 from decent import build_topology
 from decent.codecs.factory import choose_codec, require_sendable
-from decent.codecs.facts import MAX_INT1_ROUNDS, int1_fits, resolve_codec
+from decent.codecs.facts import MAX_INT1_ROUNDS, int1_fits
 from decent.gossip.rounds import MAX_PERIOD, is_matrices
 from decent.simulate import mixing
 from decent.topology import TOPOLOGIES, Topology, make_symmetric, plan_group
@@ -189,6 +189,11 @@ def test_int1_takes_a_limited_number_of_rounds_with_a_peer_and_auto_avoids_it_be
     assert choose_codec("auto", too_slow_for_int8) == "bfloat16"
 
 
+def test_auto_takes_bfloat16_on_a_directed_ring_that_is_too_slow_for_int8():
+    directed_ring = build_topology([[((rank - 1) % 60, rank) for rank in range(60)]], 60, 1)
+    assert choose_codec("auto", directed_ring) == "bfloat16"
+
+
 @pytest.mark.parametrize("name", ["exp", "ring", "alternating-exp-ring"])
 @pytest.mark.parametrize("n_nodes", [2, 255, 1023])
 def test_built_in_topologies_take_int1_at_any_size(name, n_nodes):
@@ -197,7 +202,7 @@ def test_built_in_topologies_take_int1_at_any_size(name, n_nodes):
 
 def test_general_round_refuses_codecs_with_a_state_and_unequal_batches():
     topology = build_topology(mixed_period(4)[1:], 4, 4)
-    assert [resolve_codec(name, topology) for name in ("auto", "float32")] == ["bfloat16", "float32"]
+    assert [choose_codec(name, topology) for name in ("auto", "float32")] == ["bfloat16", "float32"]
     for name in ("int8", "int4", "int1"):
         with pytest.raises(ValueError, match=f'round 1: .*"{name}".*"bfloat16"'):
             require_sendable(topology, getattr(torch, name))
