@@ -20,7 +20,7 @@ from decent.run.checkpoint.candidates import set_aside_after
 from decent.run.checkpoint.storage import list_checkpoints, step_of
 from decent.run.reporting import ending
 from decent.run.saved_run import find_final_step
-from decent.run.weights.best_model import read_score, set_aside_best_after
+from decent.run.weights import best_model
 
 _FILE_NAME = "join.json"
 
@@ -72,7 +72,7 @@ class History:
         self.rollbacks |= rollbacks  # After a takeover, the new first machine may know fewer.
         if missed_steps:
             set_aside_after(self._run_dir / "checkpoint", min(missed_steps))
-            set_aside_best_after(self._run_dir, min(missed_steps))
+            _set_aside_best_after(self._run_dir, min(missed_steps))
             self.save()
 
     def save(self) -> None:
@@ -87,7 +87,7 @@ class History:
     def log_result(self) -> None:
         """Log which model this disk holds, for a command that ends although its workers have not said so."""
         with suppress(OSError), reading.without_retries():
-            ending.log_model(self._run_dir, read_score(self._run_dir), step=self.newest_step())
+            ending.log_model(self._run_dir, best_model.read_score(self._run_dir), step=self.newest_step())
 
     def newest_step(self) -> int:
         """Return the step of the newest checkpoint on this disk, or 0. Raises an OSError."""
@@ -99,3 +99,10 @@ def find_last_run(log_dir: Path) -> Path | None:
     with suppress(OSError, ValueError):
         return max(log_dir.glob(f"*/{_FILE_NAME}"), key=lambda path: path.stat().st_mtime).parent
     return None
+
+
+def _set_aside_best_after(run_dir: Path, step: int) -> None:
+    """Rename the best model if it is from after a step to which the run has gone back."""
+    score = best_model.read_score(run_dir)
+    if score and score.step > step:
+        best_model.set_aside(run_dir / best_model.FILE_NAME, score.step, f"the run has gone back to step {step}")

@@ -14,11 +14,11 @@ from decent.files.terminal import printable
 from decent.join.attempt import Phase
 from decent.join.lobby import Visitor
 from decent.join.machine import Machine
+from decent.join.notes import JoinNote
 from decent.join.orders import Orders
 from decent.join.overview import Overview
 from decent.join.status import Status
 from decent.join.survey import survey
-from decent.ranks.launch import Note
 from decent.run.code_version import Version
 from decent.run.reporting.run_log import LINE_FORMAT
 
@@ -66,7 +66,7 @@ class Host:
             changes=dict(self._version.changes),
             store_port=self._store_port,
             settings=self._settings,
-            run=machine.notes.read(Note.RUN),
+            run=machine.notes.read(JoinNote.RUN),
             host=machine.visitor.name,
             rollbacks=machine.history.rollbacks if machine.history else {},
             is_empty=machine.lobby.is_empty,

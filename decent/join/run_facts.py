@@ -1,15 +1,17 @@
 """The facts about a run against which a newcomer is checked. Workers leave them in a note."""
 
+import ipaddress
 import re
-from typing import Any
+from typing import Annotated, Any
 
-from pydantic import BaseModel, field_validator
+from pydantic import AfterValidator, BaseModel, field_validator
 
-from decent.files.received import Address
 from decent.run.checkpoint.descent import Descent, LastSteps
 from decent.run.elastic import SAMPLE_CHECKSUM
 from decent.run.evaluation_setup import name_training_data
 from decent.settings.values import Name
+
+Address = Annotated[str, AfterValidator(lambda text: str(ipaddress.ip_address(text)))]  # never a host name
 
 
 class RunFacts(BaseModel, frozen=True):

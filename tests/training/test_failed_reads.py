@@ -123,7 +123,7 @@ def test_run_resumes_beside_a_best_model_that_this_user_may_not_read(launcher, f
 
 
 def set_aside_from_another_mount():
-    @before_call(1, best_model, "_set_aside")
+    @before_call(1, best_model, "set_aside")
     def rename(path, *_):
         path.rename(path.with_name("set-aside-elsewhere.pth"))
 

@@ -6,6 +6,7 @@ import sys
 
 import pytest
 
+from decent.join.notes import worker_environment
 from decent.ranks.launch import Notes
 from decent.run import code_version
 from tests.support.injection import inject, replacing
@@ -43,7 +44,7 @@ def list_hashed_files():
 @pytest.mark.extended
 def test_ranks_compare_all_files_that_are_imported_late(launcher, tmp_path):
     program = inject(list_hashed_files).as_code(tmp_path)  # This needs a new process too.
-    result = run_python(program, launcher, f"log_dir={tmp_path}", env=Notes(tmp_path).environment())
+    result = run_python(program, launcher, f"log_dir={tmp_path}", env=worker_environment(Notes(tmp_path)))
     late_files = {str(path) for path in ROOT.glob("decent/join/worker/*.py")}
     assert late_files
     assert late_files <= set(result.stdout.splitlines())

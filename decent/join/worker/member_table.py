@@ -3,7 +3,7 @@
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
-from decent.files.terminal import align_columns
+from decent.join.overview import align_columns
 from decent.join.worker.link_probe import Connection, MeasuredPair, link_of
 from decent.run.hardware.batch_split import BatchSplit
 

@@ -7,6 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.join import admission
+from decent.join.notes import worker_environment
 from decent.join.status import Status
 from decent.ranks.launch import Notes
 from scripts import join
@@ -41,7 +42,7 @@ def test_facts_that_become_a_path_a_command_or_a_connection_are_checked(facts):
 @pytest.mark.parametrize("name", ["TORCH_COMPILER_COLLECTIVES", "TORCHINDUCTOR_DISTRIBUTED_MAX_AUTOTUNE_GEMM"])
 def test_workers_do_not_inherit_a_switch_that_makes_the_compiler_unpickle(monkeypatch, tmp_path, name):
     monkeypatch.setenv(name, "1")
-    assert Notes(tmp_path).environment()[name] == "0"
+    assert worker_environment(Notes(tmp_path))[name] == "0"
 
 
 @pytest.mark.parametrize("commit", ["main; ls", "--orphan=abcdef", "abcdef\n", "$(ls)"])

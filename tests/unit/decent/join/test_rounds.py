@@ -13,11 +13,12 @@ from torch.distributed.elastic.rendezvous import RendezvousClosedError
 
 from decent.join import leader, rendezvous
 from decent.join.attempt import Ending, Outcome, Phase
+from decent.join.connections import list_connections
 from decent.join.lobby import Visitor
 from decent.join.machine import Machine
 from decent.join.quarantine import Quarantine
 from decent.ranks.launch import Notes
-from decent.ranks.sockets import list_connections, recording_sockets, shut_down
+from decent.ranks.sockets import recording_sockets, shut_down
 from decent.ranks.store import host_store
 from tests.support.launcher import wait_until
 
