@@ -36,7 +36,7 @@ def count_time_in_passes():
     now_s = 0
     queued_s = 0
     clock.time = run_log.time = SimpleNamespace(perf_counter=lambda: now_s)
-    model_code.take_probe = lambda _: None  # Otherwise its pass would be the one that compiles, before the log's time.
+    model_code.take_probe = lambda *_, **__: None  # Otherwise its pass would compile, before the log's time.
 
     @replacing(torch.nn.functional, "cross_entropy")
     def cross_entropy(original, *args):
