@@ -200,7 +200,7 @@ def test_export_keeps_the_decoding_settings_that_fit(tmp_path, output_of, source
 def test_export_shows_a_clock_during_a_long_check(root, tmp_path, monkeypatch):
     is_shown = threading.Event()
 
-    def check(*_):
+    def check(*_, **__):
         assert is_shown.wait(60)
 
     monkeypatch.setattr(export_hf, "_QUIET_S", 0.01)

@@ -10,7 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from decent.ranks.launch import Note, Notes
+from decent.join.notes import JoinNote, worker_environment
+from decent.ranks.launch import Notes
 from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
 from tests.support.extensions import EXTENSION_MODULES
 from tests.support.fork_server import ForkServer
@@ -176,7 +177,7 @@ def test_no_module_is_imported_late_after_a_failure(launcher, fault, code):
 
 
 def run_like_join(launcher, notes, *overrides):
-    options = {"env": notes.environment(), "rank_0_hosts_store": True, "first": inject(list_late_imports)}
+    options = {"env": worker_environment(notes), "rank_0_hosts_store": True, "first": inject(list_late_imports)}
     return launcher.run(*overrides, n=2, **options, code=0)
 
 
@@ -196,6 +197,6 @@ def test_join_compares_the_same_code_with_any_codec(launcher, tmp_path):
         notes = Notes(tmp_path / comm_dtype)
         (tmp_path / comm_dtype).mkdir()
         run_like_join(launcher, notes, f"train.comm_dtype={comm_dtype}")
-        return notes.read(Note.RUN)["program"]
+        return notes.read(JoinNote.RUN)["program"]
 
     assert find_published_program("auto") == find_published_program("float32")
