@@ -1,6 +1,7 @@
 """Runs on real mounts of one bucket, through rclone and an S3 server on loopback."""
 
 import json
+import pickle
 import re
 import signal
 import time
@@ -44,7 +45,8 @@ def test_killed_run_on_two_nodes_resumes_on_fresh_mounts(launcher, bucket, cache
         return len(list(bucket.objects.glob(f"log/run/checkpoint/step-{step:09d}/[iw]*"))) == 3
 
     def has_all_records():
-        with suppress(OSError, ValueError, RuntimeError, EOFError):  # The server does not replace a file atomically.
+        # The server does not replace a file atomically.
+        with suppress(OSError, ValueError, RuntimeError, EOFError, pickle.UnpicklingError):
             best_step = torch.load(stored.dir / "best_model.pth", weights_only=True)["step"]
             has_best = best_step == min(stored.metrics, key=lambda metrics: metrics["val_loss"])["step"]
             return len(stored.metrics) == 6 and has_best and "finished" in "".join(stored.log) and has_uploaded(30)
