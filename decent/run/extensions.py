@@ -12,7 +12,7 @@ from decent.run import Config
 
 
 def import_extensions(cfg: Config) -> None:
-    """Import all that a run with these settings may need. Only they decide, so all ranks import the same."""
+    """Import the extensions that a run may need. They follow from the settings alone, so all ranks import the same."""
     train = cfg.train
     if train.backend_facts.module:
         import_module(train.backend_facts.module)
