@@ -101,3 +101,24 @@ def test_ranks_that_differ_in_the_option_are_refused():
     for wrapper, options in ((DecentDP, {}), (DiLoCo, {"streaming": True})):
         with raises_naming(SetupError, "find_unused_parameters"):
             wrapper(Experts(), island_size=2, find_unused_parameters=dist.get_rank() == 0, **options)
+
+
+@in_workers(2)
+def test_ddp_refuses_a_parameter_whose_gradient_it_does_not_average():
+    changes = {
+        "experts.0.weight": lambda module: module.experts[0].requires_grad_(),
+        "experts.1.bias": lambda module: module.experts[1].register_parameter("bias", nn.Parameter(torch.zeros(4))),
+        "added.weight": lambda module: module.add_module("added", nn.Linear(4, 4)),
+    }
+    for name, change in changes.items():
+        module = Experts()
+        module.experts[0].requires_grad_(False)
+        model = WRAPPERS["DDP"](module)
+
+        for is_trainable in (False, True):  # DDP knows these parameters.
+            module.experts[2].requires_grad_(is_trainable)
+            model.exchange()
+
+        change(module)
+        with raises_naming(SetupError, name, "find_unused_parameters"):
+            model.exchange()
