@@ -7,8 +7,8 @@ from typing import NamedTuple
 import torch
 
 from decent.diloco.streaming.stream import StreamingMean
+from decent.run import loop
 from decent.run.checkpoint.optimizer_state import OptimizerState
-from decent.run.evaluator import Evaluator
 from tests.combinations import promises
 from tests.combinations.space import Case, n_replicas
 from tests.combinations.trial import Trial
@@ -32,12 +32,11 @@ def keep_saved_hyperparameters() -> None:
 
 
 def draw_in_evaluations() -> None:
-    """Advance the random generator in every evaluation, which changes the later dropout masks."""
+    """Advance the random generator in every evaluation without restoring it, which changes the later dropout masks."""
 
-    @replacing(Evaluator, "record")
-    def record(original, *args):
+    @replacing(loop, "set_rng_states")
+    def set_rng_states(_original, _states, _device):
         torch.rand(1)
-        original(*args)
 
 
 class Planted(NamedTuple):
