@@ -137,8 +137,13 @@ def test_slow_rank_0_of_an_own_loop_prints_the_cause_before_its_agent_ends_it(la
     assert 2 in run.codes
 
 
+def connect_and_wait():
+    with World.from_env().connected():
+        dist.barrier()  # Otherwise one rank may leave while gloo still connects the other.
+
+
 def test_successful_start_sends_no_confirmation(launcher):
-    run = launcher.run_instead(RECORDING + inject(connect), n=2, code=0)
+    run = launcher.run_instead(RECORDING + inject(connect_and_wait), n=2, code=0)
 
     greeting_and_links = 2 * ["set", "multi_get"]
     for rank in range(2):
