@@ -128,7 +128,8 @@ def run_script(script: str, arguments: list[str]) -> None:
     loader = machinery.SourceFileLoader("__main__", find_copy(script))
     module = ModuleType("__main__")
     module.__file__ = script
-    module.__loader__ = loader
+    # The type stubs still demand load_module(), which Python 3.15 has removed.
+    module.__loader__ = loader  # pyright: ignore[reportAttributeAccessIssue]
     sys.modules["__main__"] = module
     loader.exec_module(module)
 
