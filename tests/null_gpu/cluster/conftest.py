@@ -18,9 +18,14 @@ from tests.support.launcher import open_launcher
 
 
 @pytest.fixture(scope="session")
-def cluster_launcher(driver_variables, tmp_path_factory):
-    """Provide a Launcher for launches.launch()."""
+def cluster_variables(driver_variables, tmp_path_factory):
+    """Provide the environment variables with which a new process loads the streams and NCCL."""
     library = driver.build_cluster(tmp_path_factory.mktemp("cluster"))
-    libraries = f"{library}:{driver_variables['LD_PRELOAD']}"
-    with open_launcher(tmp_path_factory.mktemp("train"), env={"LD_PRELOAD": libraries}) as launcher:
+    return {"LD_PRELOAD": f"{library}:{driver_variables['LD_PRELOAD']}"}
+
+
+@pytest.fixture(scope="session")
+def cluster_launcher(cluster_variables, tmp_path_factory):
+    """Provide a Launcher for launches.launch()."""
+    with open_launcher(tmp_path_factory.mktemp("train"), env=cluster_variables) as launcher:
         yield launcher
