@@ -120,10 +120,9 @@ def _read_zip(file: Stream) -> Iterator[Member]:
 
 
 def _read_tar(file: Stream) -> Iterator[Member]:
-    archive: Any = tarfile.open(fileobj=file, mode="r|")
+    archive: Any = tarfile.open(fileobj=file, mode="r|", stream=True)  # It keeps no list of millions of members.
     archive.fileobj.seekable = lambda: False  # TextIOWrapper calls this method, which tarfile's stream lacks.
 
     for member in archive:
         if member.isfile():
             yield Member(member.name, member.size, archive.extractfile(member))
-        archive.members = []  # tarfile would keep a record of every member, and there may be millions.
