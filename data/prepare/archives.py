@@ -11,7 +11,7 @@ from typing import Any, NamedTuple, cast
 
 from data.prepare.containers import Stream, on_disk
 from data.prepare.named_splits import Splits, find_pairs, find_splits, list_split_patterns
-from data.prepare.names import find_chapters, has_group, is_description, is_hidden, kind_of, may_be_chapter
+from data.prepare.names import find_chapters, has_group, is_description, is_hidden, is_picture, kind_of, may_be_chapter
 from data.prepare.omissions import HIDDEN, Omissions
 
 _OFFICE_MEMBERS = {"[Content_Types].xml", "mimetype"}  # Office Open XML, OpenDocument and EPUB are zip files.
@@ -54,7 +54,7 @@ class _Listing:
 
     def require_no_splits(self) -> None:
         chapters = self.find_chapters()
-        texts = [name for name in self._n_bytes if name in chapters or not is_description(name)]
+        texts = [name for name in self._n_bytes if name in chapters or not (is_description(name) or is_picture(name))]
         _refuse(find_splits(texts, self._n_bytes.__getitem__) or find_pairs(texts))
 
 
@@ -85,7 +85,7 @@ def open_members(file: Stream, container: str, path: str, omissions: Omissions) 
             if may_be_chapter(member.name):
                 readmes.append((member.name, member.n_bytes))
                 shutil.copyfileobj(member.file, spool)
-            elif is_description(member.name):
+            elif is_description(member.name) or is_picture(member.name):
                 omissions.add_file(f"{path}/{member.name}", member.n_bytes)
                 skipped_name = member.name
             else:
@@ -106,7 +106,7 @@ def open_members(file: Stream, container: str, path: str, omissions: Omissions) 
                 skipped_name = name
 
     if skipped_name and not has_text:
-        raise ValueError(f"it has only hidden files or descriptions, such as {skipped_name}; extract it, and name them")
+        raise ValueError(f"it has only hidden files, pictures or descriptions, such as {skipped_name}; extract it, and name them")
 
 
 def _read_zip(file: Stream) -> Iterator[Member]:

@@ -1,11 +1,11 @@
-"""Count what the input has, but the dataset does not: whole files, and the rows above a table's header."""
+"""Count what the input has, but the dataset does not: whole files, rows above a header, and records without text."""
 
 from collections.abc import Iterable
 
 from pydantic import BaseModel
 
 from data.meta import Text
-from data.prepare.names import is_description, kind_of
+from data.prepare.names import is_description, is_picture, kind_of
 
 # The reasons to leave out a file, other than its extension.
 HIDDEN = "hidden"
@@ -17,9 +17,14 @@ _MAX_LISTED_REASONS = 10
 
 
 class _Files(BaseModel):
-    first: Text
+    first: Text = ""
     count: int = 0
     n_bytes: int = 0
+
+    def add(self, other: _Files) -> None:
+        self.first = self.first or other.first
+        self.count += other.count
+        self.n_bytes += other.n_bytes
 
 
 class Omissions(BaseModel, validate_assignment=True):
@@ -27,20 +32,27 @@ class Omissions(BaseModel, validate_assignment=True):
 
     Attributes:
         input_bytes: the size of all files, read or not. An archive's files count in place of the archive.
-        files: those that are not read, by the reason.
+        files: those that are not read, by the reason, other than pictures.
+        pictures: those that are not read. They are no text, so they count in no share.
         titles: which rows are skipped in the first of the n_titled tables that have rows above their header.
     """
 
     input_bytes: int = 0
     files: dict[Text, _Files] = {}
+    pictures: _Files = _Files()
     titles: Text = ""
     n_titled: int = 0
 
     def add_file(self, path: str, n_bytes: int, reason: str | None = None) -> None:
         """Count a file that is not read. By default, its name gives the reason."""
+        file = _Files(first=path, count=1, n_bytes=n_bytes)
+        if is_picture(path):
+            self.pictures.add(file)
+            return
+
         if reason is None:
             reason = DESCRIPTION if is_description(path) else kind_of(path)[0] or "without an extension"
-        self._add_files(reason, _Files(first=path, count=1, n_bytes=n_bytes))
+        self.files.setdefault(reason, _Files()).add(file)
 
     def add_titles(self, path: str, lines: range, first_row: str) -> None:
         """Count a table whose header follows a title or comments in these lines."""
@@ -54,26 +66,24 @@ class Omissions(BaseModel, validate_assignment=True):
         total = cls()
         for part in parts:
             total.input_bytes += part.input_bytes
+            total.pictures.add(part.pictures)
             total.titles = total.titles or part.titles
             total.n_titled += part.n_titled
             for reason, files in part.files.items():
-                total._add_files(reason, files)
+                total.files.setdefault(reason, _Files()).add(files)
         return total
 
     def describe(self) -> list[str]:
-        """Return the lines for the summary: one about the files and one about the rows, if there are any."""
+        """Return the lines for the summary, one for each kind of omission that has occurred."""
         lines: list[str] = []
         if self.files:
             lines.append(self._describe_files())
+        if self.pictures.count:
+            lines.append(f"Pictures left out: {self.pictures.count:,}, such as {self.pictures.first}")
         if self.n_titled:
             others = f", and those of {self.n_titled - 1:,} more table(s)" if self.n_titled > 1 else ""
             lines.append(f"Rows skipped above the header: {self.titles}{others}")
         return lines
-
-    def _add_files(self, reason: str, files: _Files) -> None:
-        known = self.files.setdefault(reason, _Files(first=files.first))
-        known.count += files.count
-        known.n_bytes += files.n_bytes
 
     def _describe_files(self) -> str:
         by_size = sorted(self.files.items(), key=lambda item: item[1].n_bytes, reverse=True)
@@ -86,8 +96,8 @@ class Omissions(BaseModel, validate_assignment=True):
 
         count = sum(files.count for files in self.files.values())
         share = self._format_share(sum(files.n_bytes for files in self.files.values()))
-        return f"Files left out: {count:,}, with {share} of the input's bytes: {'; '.join(phrases)}"
+        return f"Files left out: {count:,}, with {share} of the input's bytes, not counting pictures: {'; '.join(phrases)}"
 
     def _format_share(self, n_bytes: int) -> str:
-        share = n_bytes / max(1, self.input_bytes)
+        share = n_bytes / max(1, self.input_bytes - self.pictures.n_bytes)
         return "<0.1%" if share < 0.001 else f"{share:.1%}"
