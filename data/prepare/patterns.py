@@ -11,7 +11,10 @@ from data.prepare.names import GROUPS, is_description, kind_of
 from data.prepare.records import TextKey
 
 # Extensions of prose that only a pattern selects.
-_PROSE = (".rst", ".adoc", ".asciidoc", ".markdown", ".mdx", ".rmd", ".qmd", ".org", ".tex", ".texi", ".pod", ".text")
+_PROSE = (
+    *(".markdown", ".mdown", ".mkd", ".mdx", ".rmd", ".qmd", ".ipynb", ".rst", ".adoc", ".asc", ".asciidoc", ".org"),
+    *(".mediawiki", ".wiki", ".textile", ".rdoc", ".pod", ".tex", ".texi", ".texinfo", ".typ", ".text"),
+)
 _TEXT_EXTENSIONS = {*_PROSE, *(extension for group in GROUPS for extension in group)}
 
 # Such a file is as often a program's data as it is text.
