@@ -35,6 +35,7 @@ class Omissions(BaseModel, validate_assignment=True):
         files: those that are not read, by the reason, other than pictures.
         pictures: those that are not read. They are no text, so they count in no share.
         titles: which rows are skipped in the first of the n_titled tables that have rows above their header.
+        n_without_text: the number of records whose text is null, or an empty or missing cell.
     """
 
     input_bytes: int = 0
@@ -42,6 +43,7 @@ class Omissions(BaseModel, validate_assignment=True):
     pictures: _Files = _Files()
     titles: Text = ""
     n_titled: int = 0
+    n_without_text: int = 0
 
     def add_file(self, path: str, n_bytes: int, reason: str | None = None) -> None:
         """Count a file that is not read. By default, its name gives the reason."""
@@ -69,6 +71,7 @@ class Omissions(BaseModel, validate_assignment=True):
             total.pictures.add(part.pictures)
             total.titles = total.titles or part.titles
             total.n_titled += part.n_titled
+            total.n_without_text += part.n_without_text
             for reason, files in part.files.items():
                 total.files.setdefault(reason, _Files()).add(files)
         return total
@@ -83,6 +86,8 @@ class Omissions(BaseModel, validate_assignment=True):
         if self.n_titled:
             others = f", and those of {self.n_titled - 1:,} more table(s)" if self.n_titled > 1 else ""
             lines.append(f"Rows skipped above the header: {self.titles}{others}")
+        if self.n_without_text:
+            lines.append(f"Records left out because their text is empty or missing: {self.n_without_text:,}")
         return lines
 
     def _describe_files(self) -> str:

@@ -104,6 +104,16 @@ def test_nan_is_left_out_like_null(tmp_path, extension):
     assert documents_of(local_files([path], KEYS)) == DOCUMENTS[2:]
 
 
+@pytest.mark.parametrize("extension", [".json", ".jsonl", ".csv", ".parquet", ".arrow"])
+@pytest.mark.parametrize("keys", [["output"], ["input", "output"]])
+def test_record_whose_text_is_null_is_left_out_and_counted(tmp_path, extension, keys):
+    null = ROWS[2] | {"output": None}
+    path = write_rows(tmp_path / f"a{extension}", [null, ROWS[1], null, ROWS[2], null])
+    summary = run_main("--input", path, "--out", tmp_path / "out", *(f"--text-key={key}" for key in keys))
+    assert "their text is empty or missing: 3\n" in summary
+    assert documents_in(tmp_path / "out", gpt2_encoding()) == ["", "Blue.", "Two."]  # One token precedes a lone document.
+
+
 @pytest.mark.parametrize("cell", ["NaN", "NA", " NA", "<NA>", "NULL", "#N/A", "\\N"])
 def test_missing_cell_of_a_table_is_left_out(tmp_path, cell):
     path = write_rows(tmp_path / "a.csv", [ROWS[2] | {"input": cell}, ROWS[2] | {"input": f"{cell}?"}])
