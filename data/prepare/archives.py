@@ -9,12 +9,13 @@ from collections import Counter
 from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
-from data.prepare.containers import Stream, on_disk
+from data.prepare.containers import Stream, import_decompressor, on_disk
 from data.prepare.named_splits import Splits, find_pairs, find_splits, list_split_patterns
 from data.prepare.names import find_chapters, has_group, is_description, is_hidden, is_picture, kind_of, may_be_chapter
 from data.prepare.omissions import HIDDEN, Omissions
 
 _OFFICE_MEMBERS = {"[Content_Types].xml", "mimetype"}  # Office Open XML, OpenDocument and EPUB are zip files.
+_ZIP_COMPRESSIONS = {zipfile.ZIP_BZIP2: "bzip2", zipfile.ZIP_LZMA: "xz", zipfile.ZIP_ZSTANDARD: "zstd"}
 
 _MAX_EARLY_CHECKS = 100  # An archive with splits has few kinds of names, and need not be read to its end.
 
@@ -115,6 +116,8 @@ def _read_zip(file: Stream) -> Iterator[Member]:
             raise ValueError("an office document or e-book; convert it to text with `pandoc -t plain`")
 
         for member in archive.infolist():
+            if compression := _ZIP_COMPRESSIONS.get(member.compress_type):
+                import_decompressor(compression)  # zipfile's own error would pass for that of a corrupt file.
             if not member.is_dir():
                 yield Member(member.filename, member.file_size, cast(Stream, archive.open(member)))
 

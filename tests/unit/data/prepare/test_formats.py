@@ -1,5 +1,6 @@
 """Documents that other libraries have written in any documented format come out of `prepare` exactly, or not at all."""
 
+import os
 import re
 import tarfile
 import tempfile
@@ -12,7 +13,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from data.tokenizer import MARKER, gpt2_encoding
-from tests.unit.data.commands import run_main
+from tests.unit.data.commands import run_main, run_script
 from tests.unit.data.text_formats import COMPRESSORS, SINGLE_WRITERS, WRITERS
 
 pytestmark = [
@@ -108,3 +109,22 @@ def test_prepare_gives_the_documents_in_their_splits_or_says_why_not(
             for name, split in (("train.bin", "train"), ("val.bin", "valid")):
                 expected = [as_documented(text, ending) for text in splits[split]]
                 assert read_documents(Path(root, "out", name)) == expected
+
+
+@pytest.mark.parametrize(
+    ("module", "packing", "zip_method"), [("zstd", ".zst", zipfile.ZIP_ZSTANDARD), ("lzma", ".xz", zipfile.ZIP_LZMA)]
+)
+def test_python_without_a_decompressor_refuses_only_its_files_even_with_skip_bad(tmp_path, module, packing, zip_method):
+    (tmp_path / "sitecustomize.py").write_text(f"import sys; sys.modules['_{module}'] = None")
+    options = {"cwd": tmp_path, "env": os.environ | {"PYTHONPATH": str(tmp_path)}}
+
+    text = b"A mill stood by the river. " * 10
+    (tmp_path / "a.txt.gz").write_bytes(COMPRESSORS[".gz"](text))
+    run_script("--input=a.txt.gz", "--out=out", **options)
+
+    (tmp_path / f"b.txt{packing}").write_bytes(COMPRESSORS[packing](text))
+    with zipfile.ZipFile(tmp_path / "b.zip", "w", zip_method) as archive:
+        archive.writestr("b.txt", text)
+    for name in (f"b.txt{packing}", "b.zip"):
+        error = run_script("--input", "a.txt.gz", name, "--skip-bad", "--out=out", returncode=2, **options)
+        assert re.match(f"error: {name}: .*{module}", error)
