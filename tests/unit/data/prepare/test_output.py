@@ -176,7 +176,12 @@ def test_trial_replaces_only_another_trial():
 
 
 @pytest.mark.parametrize(
-    "name", ["99327da9-readers/table", "99327da9-readers/splits", "f9caf77d-readers/book", "f9caf77d-readers/titles"]
+    "name",
+    [
+        *("99327da9-readers/table", "99327da9-readers/splits"),
+        *("f9caf77d-readers/book", "f9caf77d-readers/titles"),
+        *("ef7d0bf1-readers/copy", "ef7d0bf1-readers/header", "ef7d0bf1-readers/archive"),
+    ],
 )
 def test_dataset_of_an_older_reader_is_kept_until_its_input_changes(name):
     """The README beside each says how its documents differ from today's."""
