@@ -107,7 +107,9 @@ def open_members(file: Stream, container: str, path: str, omissions: Omissions) 
                 skipped_name = name
 
     if skipped_name and not has_text:
-        raise ValueError(f"it has only hidden files, pictures or descriptions, such as {skipped_name}; extract it, and name them")
+        raise ValueError(
+            f"it has only hidden files, pictures or descriptions, such as {skipped_name}; extract it, and name them"
+        )
 
 
 def _read_zip(file: Stream) -> Iterator[Member]:

@@ -101,7 +101,9 @@ class Omissions(BaseModel, validate_assignment=True):
 
         count = sum(files.count for files in self.files.values())
         share = self._format_share(sum(files.n_bytes for files in self.files.values()))
-        return f"Files left out: {count:,}, with {share} of the input's bytes, not counting pictures: {'; '.join(phrases)}"
+        return (
+            f"Files left out: {count:,}, with {share} of the input's bytes, not counting pictures: {'; '.join(phrases)}"
+        )
 
     def _format_share(self, n_bytes: int) -> str:
         share = n_bytes / max(1, self.input_bytes - self.pictures.n_bytes)

@@ -111,7 +111,11 @@ def test_record_whose_text_is_null_is_left_out_and_counted(tmp_path, extension, 
     path = write_rows(tmp_path / f"a{extension}", [null, ROWS[1], null, ROWS[2], null])
     summary = run_main("--input", path, "--out", tmp_path / "out", *(f"--text-key={key}" for key in keys))
     assert "their text is empty or missing: 3\n" in summary
-    assert documents_in(tmp_path / "out", gpt2_encoding()) == ["", "Blue.", "Two."]  # One token precedes a lone document.
+    assert documents_in(tmp_path / "out", gpt2_encoding()) == [
+        "",
+        "Blue.",
+        "Two.",
+    ]  # One token precedes a lone document.
 
 
 @pytest.mark.parametrize("cell", ["NaN", "NA", " NA", "<NA>", "NULL", "#N/A", "\\N"])
