@@ -125,7 +125,8 @@ def _read_zip(file: Stream) -> Iterator[Member]:
 
 
 def _read_tar(file: Stream) -> Iterator[Member]:
-    archive: Any = tarfile.open(fileobj=file, mode="r|", stream=True)  # It keeps no list of millions of members.
+    # With stream=True, tarfile keeps no list of the members, of which there may be millions.
+    archive: Any = tarfile.open(fileobj=file, mode="r|", stream=True)  # pyright: ignore[reportCallIssue]
     archive.fileobj.seekable = lambda: False  # TextIOWrapper calls this method, which tarfile's stream lacks.
 
     for member in archive:

@@ -175,20 +175,30 @@ def test_trial_replaces_only_another_trial():
     assert snapshot("out") == before
 
 
+def restore(name):
+    """Put a stored dataset and its input into the working directory."""
+    shutil.rmtree("texts")
+    shutil.copytree(ROOT / "tests/files" / name, ".", dirs_exist_ok=True)
+    for path in Path("texts").rglob("*"):
+        os.utime(path, (0, 0))
+
+
+def test_dataset_of_an_older_reader_is_up_to_date_if_it_has_the_same_splits():
+    restore("f9caf77d-readers/titles")
+    assert "already prepared" in prepare()
+
+
 @pytest.mark.parametrize(
     "name",
     [
         *("99327da9-readers/table", "99327da9-readers/splits"),
-        *("f9caf77d-readers/book", "f9caf77d-readers/titles"),
+        "f9caf77d-readers/book",
         *("ef7d0bf1-readers/copy", "ef7d0bf1-readers/header", "ef7d0bf1-readers/archive"),
     ],
 )
 def test_dataset_of_an_older_reader_is_kept_until_its_input_changes(name):
     """The README beside each says how its documents differ from today's."""
-    shutil.rmtree("texts")
-    shutil.copytree(ROOT / "tests/files" / name, ".", dirs_exist_ok=True)
-    for path in Path("texts").rglob("*"):
-        os.utime(path, (0, 0))
+    restore(name)
     before = snapshot("out")
 
     note = prepare()
