@@ -74,6 +74,8 @@ def test_no_table_of_the_csv_module_is_misread():
         "Text\nid,text\n1,a\n2,b\n",
         "Text,\ntext,id\na,1\nb,2\n",
         "# Columns: id, text\nid,text\n1,a\n2,b\n",
+        "# id,text\nid, text\n1, a\n2, b\n",
+        "Text,\nid, text\n1, a\n2, b\n",
         "# A label, text\ntext,label\na,1\nb,2\n",
         "# id,type,text\nid,text\n1,a\n2,b\n",
         "Notes, text\nid\ttext\n1, 2\ta\n3, 4\tb\n",
@@ -104,6 +106,11 @@ def test_table_with_two_possible_headers_is_refused_with_both(table):
     [error] = read(table)
     for number, line in enumerate(table.splitlines()[:2], 1):
         assert f"line {number} ({line!r})" in str(error)
+
+
+def test_table_in_a_code_block_is_refused():
+    [error] = read("```csv\ntext\na\n```\n")
+    assert "line 1 ('```csv')" in str(error)
 
 
 @pytest.mark.parametrize("above", ["", "Films\n", "Films,\n", "# Films, 2020\n"])
