@@ -80,6 +80,7 @@ def test_no_table_of_the_csv_module_is_misread():
         "# id,type,text\nid,text\n1,a\n2,b\n",
         "Notes, text\nid\ttext\n1, 2\ta\n3, 4\tb\n",
         'id,"Score\n(1-5)",text\n1,3,a\n2,4,b\n',
+        'id, "Score\n(1-5)", text\n1, 3, a\n2, 4, b\n',
         "id\ttext\tScore (1, 2, 3, or 4)\n1\ta\t3\n2\tb\t4\n",
         'text\t"Score\na\t1\nb\t2\n',
         "id,text,note\n1,a\n2,b\n",
