@@ -9,6 +9,7 @@ It needs `pip install transformers peft`. docs/own-loop.md has the commands for 
 
 import argparse
 import itertools
+import shlex
 import sys
 import time
 from collections.abc import Iterator
@@ -63,7 +64,8 @@ def parse_args() -> argparse.Namespace:
     if args.backend == "diloco" and args.comm_dtype not in ("float32", "int8", "auto"):
         parser.error(f"--comm-dtype {args.comm_dtype} needs --backend gossip")
     if args.resume and not any(args.resume.glob("rank*.pt")):
-        parser.error(f"--resume {args.resume} is not a checkpoint: name a directory such as {args.out}/step-20")
+        example = shlex.quote(f"{args.out}/step-20")
+        parser.error(f"--resume {args.resume} is not a checkpoint: name a directory such as {example}")
     return args
 
 
