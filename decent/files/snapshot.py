@@ -21,6 +21,9 @@ from importlib import machinery
 from pathlib import Path
 from types import ModuleType
 lazy from importlib.resources.readers import FileReader
+lazy from multiprocessing import spawn
+
+_MODULE = "decent.files.snapshot"
 
 
 class Snapshot:
@@ -120,29 +123,52 @@ def enter_directory_of(script: str) -> None:
         sys.path[0] = os.path.dirname(script)
 
 
-def run_script(script: str, arguments: list[str]) -> None:
+def run_script(script: str, arguments: list[str], *, name: str = "__main__") -> None:
     """Run the copy of a script as `python script arguments` would run the original."""
     enter_directory_of(script)
     sys.argv = [script, *arguments]
 
-    loader = machinery.SourceFileLoader("__main__", find_copy(script))
-    module = ModuleType("__main__")
+    loader = machinery.SourceFileLoader(name, find_copy(script))
+    module = ModuleType(name)
     module.__file__ = script
     # The type stubs still demand load_module(), which Python 3.15 has removed.
     module.__loader__ = loader  # pyright: ignore[reportAttributeAccessIssue]
-    sys.modules["__main__"] = module
+    sys.modules["__main__"] = sys.modules["__mp_main__"] = module  # multiprocessing uses both names.
     loader.exec_module(module)
 
 
-def _main() -> None:
+def _start_children_here(directory: str) -> None:
+    """Make the children of multiprocessing, such as a DataLoader's workers, run this file in place of the script."""
+    describe_plain_child = spawn.get_preparation_data
+
+    def describe_child(name: str) -> dict[str, object]:
+        program, *arguments = sys.argv
+        argv = [program, directory, sys.modules["__main__"].__file__, *arguments]
+        return describe_plain_child(name) | {"init_main_from_path": __file__, "sys_argv": argv}
+
+    spawn.get_preparation_data = describe_child
+
+
+def _main(name: str) -> None:
     _, directory, script, *arguments = sys.argv
+    if _find_installed_snapshot():  # A fork server has run the script for its children.
+        sys.argv = [script, *arguments]
+        return
+
     if directory:
         Snapshot(Path(directory)).install()
-
-    # An import of this module must find the installed Snapshot, and not a second class of that name.
-    sys.modules["decent.files.snapshot"] = sys.modules["__main__"]
-    run_script(script, arguments)
+        _start_children_here(directory)
+    run_script(script, arguments, name=name)
 
 
 if __name__ == "__main__":
-    _main()
+    sys.modules[_MODULE] = sys.modules[__name__]  # An import must find the installed Snapshot, and no second class.
+    _main(__name__)
+elif __name__ == "__mp_main__":
+    # multiprocessing looks for the script's names among these globals, so this file's code needs others.
+    if _MODULE not in sys.modules:
+        sys.modules[_MODULE] = ModuleType(_MODULE)
+        sys.modules[_MODULE].__file__ = __file__
+        machinery.SourceFileLoader(_MODULE, __file__).exec_module(sys.modules[_MODULE])
+    sys.modules[_MODULE]._main(__name__)
+    globals().update(vars(sys.modules["__main__"]))
