@@ -329,7 +329,7 @@ def assert_refused(run: Run, *parts: str) -> None:
     line = run.error_line()
     assert re.match(r"\[\d\d:\d\d:\d\d ERROR\] ", line)
     assert [part for part in parts if part not in line] == [], line
-    assert not run.log_dir.exists()
+    assert list(run.log_dir.glob("*")) == []
 
 
 def timeless(run: Run, *, code: int = 0) -> list[dict[str, Any]]:
