@@ -1,6 +1,7 @@
-"""decent/run/shared_bucket.py: which paths may be in a bucket. tests/system/test_mounts.py has the probe."""
+"""decent/run/shared_bucket.py: which paths may be in a bucket. tests/system/test_mounts.py has real ones."""
 
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -20,3 +21,11 @@ def test_nearest_mount_point_decides(tmp_path, monkeypatch, path, expected):
     (tmp_path / "mounts").write_text(MOUNTS)
     monkeypatch.setattr(shared_bucket, "MOUNTS", tmp_path / "mounts")
     assert shared_bucket.is_on_fuse(Path(path)) == expected
+
+
+def test_probe_leaves_a_new_log_dir_empty_for_a_run_that_starts_beside_it(tmp_path, monkeypatch):
+    monkeypatch.setattr(shared_bucket, "is_on_fuse", lambda path: True)
+    world = SimpleNamespace(rank=0, world_size=2, first=lambda x: x, all_gather=lambda x: [x, x], barrier=lambda: None)
+
+    shared_bucket.inspect_disk(world, tmp_path / "log", ranks=(0,), probes=True)
+    assert list((tmp_path / "log").iterdir()) == []
