@@ -68,7 +68,8 @@ def _run_child() -> None:
         threading.Thread(target=watch, daemon=True).start()
 
     process = multiprocessing.current_process()
-    type(process).run(process)
+    del process.run
+    process.run()
 
 
 def _deliver_parent_signals() -> None:
