@@ -12,6 +12,8 @@ A child still ends in two ways:
 Python's start method stays as it is. multiprocessing has no hook for any of this, so its internals are wrapped.
 """
 
+# pyright: reportAttributeAccessIssue=false
+
 import functools
 import multiprocessing
 import os
