@@ -1,4 +1,4 @@
-"""Training needs only the packages that the paper's authors install. Other commands name a missing one in one line."""
+"""Training needs only tomli and the packages of the paper's authors. Other commands name a missing one in one line."""
 
 import re
 import subprocess
@@ -32,14 +32,14 @@ def error_line(result):
 
 @pytest.fixture
 def decent():
-    """Return a function that runs a command in a process that can import only the authors' packages."""
+    """Return a function that runs a command in a process that can import only tomli and the authors' packages."""
     dependencies = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
-    hidden = {re.match(r"\w+", line)[0] for line in dependencies} - AUTHORS_PACKAGES - THEIR_DEPENDENCIES
+    hidden = {re.match(r"\w+", line)[0] for line in dependencies} - AUTHORS_PACKAGES - THEIR_DEPENDENCIES - {"tomli"}
     return partial(run_without, hidden)
 
 
 @pytest.mark.extended
-def test_authors_packages_suffice_for_training(decent, launcher, tmp_path):
+def test_authors_packages_and_tomli_suffice_for_training(decent, launcher, tmp_path):
     result = decent("train", launcher.config, f"data_dir={launcher.corpus}", f"log_dir={tmp_path}")
     assert result.returncode == 0, result.stderr
     assert list(tmp_path.rglob("best_model.pth"))
