@@ -2,11 +2,14 @@
 
 import os
 import re
+import unicodedata
 from collections.abc import Callable, Iterable
 from typing import Annotated
 
 from pydantic import AfterValidator, Field, GetPydanticSchema, ValidationError, WrapValidator
 from pydantic_core import core_schema
+
+_JOINERS = "\N{ZERO WIDTH NON-JOINER}\N{ZERO WIDTH JOINER}"
 
 
 def one_of(table: Callable[[], Iterable[str]]) -> GetPydanticSchema:
@@ -27,7 +30,9 @@ def should_be(expected: str) -> WrapValidator:
 
 
 def _require_directory_name(name: str) -> str:
-    if not re.fullmatch(r"\w[\w.-]*", name):  # This excludes ".." and "/".
+    # Many scripts write their vowels as combining marks, and some words need a joiner. Neither counts as a letter.
+    letters = "".join(char for char in name if unicodedata.category(char)[0] != "M" and char not in _JOINERS)
+    if not re.fullmatch(r"\w[\w.-]*", letters):  # This excludes ".." and "/".
         raise ValueError("should be a directory name of letters, digits and . _ - (log_dir and data_dir take any path)")
     return name
 
