@@ -48,6 +48,8 @@ def model_key(declaration):
     return ("config.py", "    n_heads: Count = ", f"    {declaration}\n    n_heads: Count = ")
 
 
+with_batch = insert_before("            grad_accum_steps = ")
+
 IMPORTS = in_model("import math\n", "import math\nimport torch\nimport torch.distributed as dist\n")
 
 ATTENTION_INIT = "        self.c_attn = "
@@ -327,11 +329,37 @@ FORKS = {
     ),
     "batch with more rows": Fork(
         [
-            insert_before("            grad_accum_steps = ")("x, y = (z.repeat(2 + world.rank, 1) for z in (x, y))"),
+            with_batch("x, y = (z.repeat(2 + world.rank, 1) for z in (x, y))"),
         ],
         "train.grad_norm_clip=0 train.optim.eps=0.1",  # Otherwise the size of the gradient would not matter.
         trains_like_the_original=True,
         is_quick=True,
+    ),
+    "rows chosen by random and NumPy": Fork(
+        [
+            before_loading("import random, numpy as np"),
+            before_loading("random.seed(world.rank), np.random.seed(world.rank)"),
+            with_batch("rows = [random.randrange(len(x)), *np.random.randint(len(x), size=len(x) - 1).tolist()]"),
+            with_batch("x, y = x[rows], y[rows]"),
+            insert_before("        model.train()")('__import__("numpy").random.rand(), __import__("random").random()'),
+        ],
+        is_quick=True,
+    ),
+    "batches that each rank skips": Fork([with_batch("if x[0, :2].sum() % 3 == 0: continue")], is_quick=True),
+    "two batches per step": Fork(
+        [with_batch("x, y = map(torch.cat, zip((x, y), loop.next_batch()))")], "train.sampling=epochs"
+    ),
+    # More edits of the model
+    "auxiliary output of the blocks": Fork(
+        [
+            in_model("return self.ln_f(x)", "return self.ln_f(x), x.square().mean()"),
+            in_model("x = self._hidden_states(idx)", "x, penalty = self._hidden_states(idx)"),
+            in_model(RETURN_LOSS, f"{RETURN_LOSS} + penalty if self.training else loss"),
+        ],
+        is_quick=True,
+    ),
+    "key that is a tuple": Fork(
+        [model_key('windows: tuple[int, ...] = key((4, 16), "Windows of the layers.")')], trains_like_the_original=True
     ),
 }
 

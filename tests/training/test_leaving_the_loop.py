@@ -1,4 +1,4 @@
-"""A program ends its run early: with loop.stop() on any rank, or with `break` on all."""
+"""A program ends its run early: with loop.stop() on any rank, or with `break` or sys.exit() on all."""
 
 import signal
 from unittest.mock import Mock
@@ -61,7 +61,11 @@ def test_stop_in_the_last_steps_lets_the_run_finish(launcher, tmp_path):
 
 
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGUSR1, 0)])
-@pytest.mark.parametrize("leaving", [stop_at(2), before_step("if loop.step == 9: break")], ids=["stop", "break"])
+@pytest.mark.parametrize(
+    "leaving",
+    [stop_at(2), before_step("if loop.step == 9: break"), before_step("if loop.step == 9: sys.exit()")],
+    ids=["stop", "break", "exit"],
+)
 def test_signal_in_the_same_steps_keeps_its_effect(launcher, tmp_path, leaving, number, code):
     """It arrives too late for the ranks to agree on it during the steps."""
     is_leaving = "loop.is_over or loop.step == 9"
@@ -90,8 +94,10 @@ def test_no_machine_restarts_its_workers_under_join(launcher, tmp_path, leaving)
         (at_top("if loop.step == 5: return 0"), ["5"]),
         (before_step("if loop.step == 7: return loop.finish()"), ["5", "7"]),
         (before_step("if loop.step == 7: __import__('time').sleep(world.rank); world.barrier(); break"), ["5", "7"]),
+        (before_step("if loop.step == 7: sys.exit()"), ["5", "7"]),
+        (at_top("if loop.step == 5: sys.exit(0)"), ["5"]),
     ],
-    ids=["break", "return before the save", "finish", "one rank is late"],
+    ids=["break", "return before the save", "finish", "one rank is late", "exit", "exit before the save"],
 )
 def test_leaving_between_two_steps_saves_the_last(launcher, tmp_path, backend, leaving, saved):
     place = tmp_path / "log"
@@ -116,8 +122,9 @@ def fill_the_disk():
         raise OSError("no space left")
 
 
-def test_break_whose_step_cannot_be_saved_fails(launcher, tmp_path):
-    options = edit_program(tmp_path / "fork", before_step("if loop.step == 3: break"))
+@pytest.mark.parametrize("leave", ["break", "sys.exit()"])
+def test_leaving_fails_if_the_step_cannot_be_saved(launcher, tmp_path, leave):
+    options = edit_program(tmp_path / "fork", before_step(f"if loop.step == 3: {leave}"))
     run = launcher.run(code=1, **options | {"first": options["first"] + inject(fill_the_disk)})
     assert "The last step was not saved" in run.stderr[0]
 
@@ -136,11 +143,12 @@ def test_leaving_inside_a_step_saves_nothing_and_names_the_newest_step(launcher,
     "edits",
     [
         [before_step("if world.rank == 0 and loop.step == 7: break")],
+        [before_step("if world.rank == 0 and loop.step == 7: sys.exit()")],
         [before_step("if world.rank == 0 and loop.step == 7: return loop.finish()")],
         [at_top("if world.rank == 0 and loop.step == 10: break")],
         [before_step("if world.rank == 0 and loop.step == 7: break"), before_step("world.barrier()")],
     ],
-    ids=["the other trains", "finish", "the other saves", "the other is in its own collective"],
+    ids=["the other trains", "exit", "finish", "the other saves", "the other is in its own collective"],
 )
 def test_rank_that_leaves_alone_saves_no_whole_checkpoint_and_nobody_waits(launcher, tmp_path, backend, edits):
     """The launcher kills a rank that waits for train.timeout_s, which is ten minutes."""
@@ -149,3 +157,34 @@ def test_rank_that_leaves_alone_saves_no_whole_checkpoint_and_nobody_waits(launc
     assert run.codes == [0, 1]
     assert "not on all ranks, so the newest saved step is 5" in run.stderr[0]
     assert [name for name in names_saved(place) if "left" not in name] == ["5"]
+
+
+@pytest.mark.parametrize(("argument", "code", "saved"), [("", 0, ["5", "7"]), ("3", 3, ["5"])])
+def test_exit_ends_the_program_and_saves_only_on_success(launcher, tmp_path, argument, code, saved):
+    after_loop = ("train.py", "def forward_and_backward(", "    print('went on')\n\n\ndef forward_and_backward(")
+    options = edit_program(tmp_path / "fork", before_step(f"if loop.step == 7: sys.exit({argument})"), after_loop)
+    run = run_in(tmp_path / "log", launcher, *SAVING, code=code, **options)
+    assert (run.stdout, names_saved(tmp_path / "log")) == ([""], saved)
+
+
+def test_exit_inside_an_evaluation_saves_no_model_that_it_may_have_changed(launcher, tmp_path):
+    options = edit_program(tmp_path / "fork", insert_before("        model.train()")("if done == 7: sys.exit()"))
+    run = run_in(tmp_path / "log", launcher, *SAVING, "log.eval_interval=7", n=2, code=0, **options)
+    assert names_saved(tmp_path / "log") == ["5"]
+    assert "inside the evaluation after step 7, so the newest saved step is 5" in run.stderr[0]
+
+
+@BACKENDS
+@pytest.mark.parametrize("leave", ["break", "sys.exit()"])
+def test_worker_that_dies_while_the_others_leave_is_lost_like_any_other(launcher, tmp_path, backend, leave):
+    wait_for_the_others = "while len(job.liveness.noticeboard.read().latest) < 2: __import__('time').sleep(0.01)"
+    edits = [
+        before_step(f"if loop.step == 7 and world.rank < 2: {leave}"),
+        before_step(f"if loop.step == 7:\n                {wait_for_the_others}"),
+        before_step("if loop.step == 7: __import__('os')._exit(137)"),
+    ]
+    keys = (*SAVING, backend, "train.global_batch_size=6")
+    run = run_in(tmp_path / "log", launcher, *keys, n=3, **edit_program(tmp_path / "fork", *edits))
+    assert run.codes == [1, 1, 137]
+    assert "lost rank 2" in run.stderr[0]
+    assert names_saved(tmp_path / "log") == ["5", "7-left"]

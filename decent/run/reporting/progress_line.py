@@ -68,19 +68,23 @@ def format_progress_line(
     means: Metrics,
     losses: Sequence[float],
     rates: Rates,
+    n_tokens: int,
     time_left_s: float,
 ) -> str:
-    """Return the line after a step. `means` and `rates` cover the steps since the last line, and `losses` end here."""
+    """Return the line after a step. `losses` end here, and the other figures cover the steps since the last line."""
     time_left = timedelta(seconds=round(min(time_left_s, _MAX_ETA_S)))
 
     # Early in a run, the mean since the last line would be far above the loss that the model has now.
     recent_losses = losses[-min(rates.n_steps, RECENT_STEPS) :]
     means = {**means, "loss": finite_mean(recent_losses)}
 
+    # Between two pauses, n_tokens only estimates the other ranks' extra batches.
+    tokens_per_step = max(n_tokens / rates.n_steps, cfg.train.tokens_per_step)
+
     fields = [
         format_metrics(means),
         f"lr {lr:.2g}",
-        f"{cfg.train.tokens_per_step / rates.step_s:,.0f} tokens/s, {1e3 * rates.step_s:,.0f} ms/step",
+        f"{tokens_per_step / rates.step_s:,.0f} tokens/s, {1e3 * rates.step_s:,.0f} ms/step",
     ]
     if world.world_size > 1 and not math.isnan(rates.sent_bytes_per_step):
         fields.append(f"sent {tqdm.format_sizeof(rates.sent_bytes_per_step, 'B')}/step")
