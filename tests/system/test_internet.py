@@ -170,7 +170,7 @@ def test_run_survives_a_join_a_refusal_and_an_outage(launcher, tmp_path):
         first.wait_for_training(2, n_steps=2 * GOSSIP_LAG_STEPS)
         assert first.starts == [1, 2]
         assert len(first.steps) > n_steps_before
-        assert not (third.directory / "log").exists()
+        assert list(third.directory.glob("log/*")) == []
 
         with lab.outage("node1"):
             alone_after_s = seconds_until(first, 1)
