@@ -30,7 +30,7 @@ def lr_at(step: int, schedule: "LRSchedule", n_steps: int) -> float:
         return schedule.lr
 
     if schedule.name == "wsd":
-        decay_steps = schedule.decay_steps or min(math.ceil(n_steps / 5), n_steps - warmup_steps)
+        decay_steps = schedule.count_decay_steps(n_steps)
         steps_left = n_steps - 1 - step
         if steps_left >= decay_steps:
             return schedule.lr
