@@ -384,3 +384,10 @@ STORED_FORK = [
     after_update("scheduler.step()"),
     *FORKS["pull toward the initial weights"].edits,
 ]
+
+# tests/files/extra_batches/ holds a run of this one.
+STORED_SKIPPING = [
+    with_batch("if loop.step == 2 and world.rank == 1: x, y = loop.next_batch()"),
+    *FORKS["rows chosen by random and NumPy"].edits,
+    *FORKS["pull toward the initial weights"].edits,
+]
