@@ -34,7 +34,7 @@ def list_hashed_files():
     import train
 
     @replacing(code_version, "hash_sources")
-    def list_and_exit(_original, files):
+    def list_and_exit(_original, files, _read):
         print(*files, sep="\n", flush=True)
         os._exit(0)
 
