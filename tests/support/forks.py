@@ -5,6 +5,7 @@ A row that is refused somewhere names the column, and the reason why no result w
 
 from typing import NamedTuple
 
+from tests.support.child_forks import EDITS_WITH_CHILDREN
 from tests.support.front_files import Edit
 from tests.support.user_edits import (
     after_loading,
@@ -361,6 +362,8 @@ FORKS = {
     "key that is a tuple": Fork(
         [model_key('windows: tuple[int, ...] = key((4, 16), "Windows of the layers.")')], trains_like_the_original=True
     ),
+    # Batches from child processes
+    **{name: Fork(edits, trains_like_the_original=True) for name, edits in EDITS_WITH_CHILDREN.items()},
 }
 
 # It evaluates before it saves, as CONTRIBUTING.md advises for a state that depends on an evaluation.
