@@ -1,8 +1,7 @@
 """Running a program from a copy of its Python files, so that editing or pulling the checkout does not change it.
 
 `decent join` restarts its workers at every change of members, and SLURM requeues a job days later. So both copy the
-sources once: the first with decent/join/sources.py, and the second with scripts/common/code_copy.sh. The copy of
-/a/b.py is <directory>/a/b.py.
+sources once, with copy_sources.sh. The copy of /a/b.py is <directory>/a/b.py.
 
 Only the code comes from there. A module's __file__ and __path__, sys.path and the working directory still name the
 checkout, so all other files are found, and written, where they always are. A traceback names the copy, whose lines are
