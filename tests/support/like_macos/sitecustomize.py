@@ -59,6 +59,7 @@ def remove_linux_only_names() -> None:
             if name in getattr(module, "__all__", ()):
                 module.__all__.remove(name)
     selectors.DefaultSelector = selectors.PollSelector
+    os.process_cpu_count = os.cpu_count  # as Python defines it without sched_getaffinity
 
 
 def refuse_what_macos_lacks(event: str, args: tuple) -> None:
