@@ -21,7 +21,7 @@ copy_directory() {
         fi
     done
 
-    [ ${#modules[@]} = 0 ] || cp -Lf "${modules[@]}" "$target"
+    [ ${#modules[@]} = 0 ] || cp -L "${modules[@]}" "$target"
 }
 
 is_source_directory() {

@@ -13,7 +13,10 @@ def frozen_sources(root: Path, directory: Path) -> Generator[None]:
     """Copy the sources of the program in `root` to an empty directory, and import from there during the block."""
     snapshot = Snapshot(directory)
     package = Path(__file__).parents[1]  # An installed package is not inside the program, but around it.
-    for source in (root, package):
+
+    for source in sorted([root, package]):  # The outer one comes first, and its copy may include the other.
+        if Path(snapshot.copy_of(source)).exists():
+            continue
         command = ["bash", package / "files/copy_sources.sh", snapshot.copy_of(source)]
         copying = subprocess.run(command, cwd=source, capture_output=True, text=True, errors="replace")
         if copying.returncode != 0:
