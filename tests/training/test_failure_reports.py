@@ -3,21 +3,25 @@
 import os
 import resource
 import signal
+import sys
 import time
 from contextlib import nullcontext
 from functools import partial
+from types import ModuleType
 
 import pytest
 import torch
 import torch.distributed as dist
 
 from decent import DecentDP, DiLoCo, World
+from decent.files import lines
 from decent.ranks import failed_start, groups
 from decent.ranks.liveness import Liveness, blame
+from decent.run.loop import Loop
 from tests.support.checkpoints import SAVING, run_in
 from tests.support.faults.peers import hear_nothing_from
 from tests.support.faults.processes import CRASH, create_file, raise_error, set_attribute, wait_for_file
-from tests.support.injection import inject
+from tests.support.injection import inject, replacing
 
 pytestmark = [pytest.mark.extended, pytest.mark.fault]
 
@@ -135,3 +139,39 @@ def test_worker_that_dies_of_a_fatal_signal_leaves_its_python_stack(launcher):
     [stderr] = launcher.run(first=inject(segfault).at_call(2, DecentDP, "mix")).stderr
     _, stack = stderr.split("Segmentation fault")
     assert "train.py" in stack
+
+
+# --- The last line of train.log ---
+
+
+def write_lines_slowly():
+    @replacing(lines, "append_line")
+    def append_line(original, *args):
+        time.sleep(0.3)
+        original(*args)
+
+
+def close_the_reader_of_stderr():
+    """As when the `tee` or the SSH connection that a run prints to has ended."""
+    reader, writer = os.pipe()
+    os.dup2(writer, sys.stderr.fileno())
+    os.close(reader)
+
+
+def import_a_directory_named_wandb():
+    sys.modules["wandb"] = ModuleType("wandb")
+
+
+@pytest.mark.parametrize(
+    "obstacle",
+    [
+        inject(close_the_reader_of_stderr),
+        inject(import_a_directory_named_wandb),
+        inject(raise_error, KeyError("another bug")).at_call(1, Loop, "log_failure"),
+    ],
+    ids=["stderr is broken", "wandb has no attributes", "the closing lines fail"],
+)
+def test_error_reaches_the_log_although_the_rest_of_its_report_fails(launcher, obstacle):
+    failure = obstacle + inject(raise_error, ValueError("a bug"))
+    run = launcher.run(first=inject(write_lines_slowly) + failure.at_call(3, DecentDP, "mix"), code=1)
+    assert run.log[-1].endswith("a bug")
