@@ -1,4 +1,4 @@
-"""Runs a part of tests/gpu on the mock GPU, so that it works for the first user who has a real one."""
+"""Runs a part of tests/gpu on the mock GPU, so that a change cannot break it unnoticed."""
 
 import os
 import re
