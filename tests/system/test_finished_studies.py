@@ -41,7 +41,7 @@ def test_study_of_more_machines_prints_the_table_of_the_manual(studies):
 
 def test_programs_of_the_other_studies_load(studies):
     """They run for many minutes, or need root."""
-    modules = set(re.findall(r"-m (scripts\.lab\.\w+)", SCRIPT))
+    modules = set(re.findall(r"scripts\.lab\.\w+", SCRIPT))
     assert len(modules) > 1
     done = run(f"python -c 'import {', '.join(modules)}'", studies)
     assert done.returncode == 0, done.stderr
