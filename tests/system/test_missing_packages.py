@@ -38,14 +38,12 @@ def decent():
     return partial(run_without, hidden)
 
 
-@pytest.mark.extended
 def test_authors_packages_and_tomli_suffice_for_training(decent, launcher, tmp_path):
     result = decent("train", launcher.config, f"data_dir={launcher.corpus}", f"log_dir={tmp_path}")
     assert result.returncode == 0, result.stderr
     assert list(tmp_path.rglob("best_model.pth"))
 
 
-@pytest.mark.extended
 def test_training_names_the_package_that_its_initial_weights_need(decent, launcher, tmp_path):
     weights = tmp_path / "a.safetensors"
     save_file(save_model(tmp_path / "a.pth").state_dict(), weights)
