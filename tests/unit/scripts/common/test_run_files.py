@@ -4,7 +4,7 @@ import json
 import re
 
 from config import load_config
-from scripts.common.run_files import count_workers, read_recorded_facts, read_run
+from scripts.common.run_files import read_run
 from tests.support.launcher import ROOT
 from tests.support.models import save_model
 
@@ -26,11 +26,13 @@ def test_emergency_checkpoint_tells_the_data_but_not_the_number_of_workers(tmp_p
         (tmp_path / "checkpoint" / name).mkdir(parents=True)
         (tmp_path / "checkpoint" / name / "index.json").write_text(json.dumps(index))
 
+    (tmp_path / "config.toml").write_text(load_config(ROOT / "config/quickstart.toml", []).to_toml())
     write_index("step-000000018-left", 1, left=True)
-    assert read_recorded_facts(tmp_path)[:3] == (None, "a", "b")
+    run = read_run(tmp_path)
+    assert (run.n_workers, run.data) == (None, ("a", "b"))
 
     write_index("step-000000015", 4)
-    assert count_workers(tmp_path) == read_recorded_facts(tmp_path).n_workers == 4
+    assert read_run(tmp_path).n_workers == 4
 
 
 def test_python_example_in_the_docs_generates_text(tmp_path, monkeypatch, capsys):
