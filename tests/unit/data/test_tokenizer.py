@@ -10,6 +10,7 @@ from tiktoken.load import data_gym_to_mergeable_bpe_ranks
 
 from data import tokenizer
 from data.tokenizer import PATTERN, encode, gpt2_encoding, gpt2_merges
+from data.vocabulary import OwnEncoding
 from decent.files.hub import download_model
 
 HOSTILE = {
@@ -74,3 +75,12 @@ def test_without_the_hub_one_line_says_which_file_to_put_where(tmp_path, monkeyp
     place.write_bytes(merges[:1000])
     with pytest.raises(ValueError, match=r"merges\.txt: .*openai-community/gpt2"):
         gpt2_merges()
+
+
+@pytest.mark.parametrize("text", ["It's 2026.\n\n  The union<|endoftext|> is naïve 日本 ", "a \ud800 b", ""])
+def test_truncated_tokenizer_encodes_with_tiktoken_as_its_stored_form_does(text):
+    encoding = tokenizer.gpt2_as_own_encoding(1024)
+    expected = OwnEncoding(encoding.tokenizer).encode_ordinary(text)
+
+    encoding.tokenizer = None  # The tokenizers library is the slow one.
+    assert encoding.encode_ordinary(text) == expected
