@@ -2,17 +2,21 @@
 
 import json
 import random
+import re
+from importlib.metadata import requires
 
 import lm_eval
 import pytest
 import torch
 from lm_eval.models.huggingface import HFLM
 from lm_eval.tasks import TaskManager
+from packaging.requirements import Requirement
 
 from examples import benchmarks
 from model import GPT
 from scripts import export_hf
 from scripts.load_model import load_gpt
+from tests.support.launcher import ROOT
 from tests.support.models import save_model
 
 pytestmark = pytest.mark.extended
@@ -31,6 +35,12 @@ TASKS = {
         "doc_to_text": "",
         "doc_to_target": "text",
         "metric_list": [{"metric": "bits_per_byte"}],
+    },
+    "last_word": {
+        "output_type": "loglikelihood",
+        "doc_to_text": "question",
+        "doc_to_target": " rain",
+        "metric_list": [{"metric": "perplexity", "aggregation": "perplexity", "higher_is_better": False}],
     },
     "writing": {"output_type": "generate_until", "doc_to_text": "question", "doc_to_target": "text"},
 }
@@ -123,6 +133,22 @@ def test_command_scores_an_architecture_that_cannot_be_exported(directory, monke
     assert "bits_per_byte" in edited
     assert "acc_norm" in edited
     assert edited != original
+
+
+def test_error_of_a_perplexity_is_estimated_without_a_pool_of_processes(directory, monkeypatch, capsys):
+    monkeypatch.setenv("DISABLE_MULTIPROC", "")
+    monkeypatch.setattr("multiprocessing.Pool", lambda *_: pytest.fail("each process would import torch"))
+    assert benchmarks.main([str(directory), "--tasks=last_word", f"--include-path={directory}"]) == 0
+    assert re.search(r"perplexity.*\d.*±.*\d", capsys.readouterr().out)
+
+
+def test_manual_installs_what_the_harnesss_own_model_imports():
+    [wanted] = map(Requirement, re.findall(r"pip install '?(lm_eval[^'\s]*)", (ROOT / "docs/models.md").read_text()))
+    needs = map(Requirement, requires(wanted.name) or [])
+    names = {
+        need.name for need in needs for extra in wanted.extras if need.marker and need.marker.evaluate({"extra": extra})
+    }
+    assert {"transformers", "accelerate"} <= names
 
 
 @pytest.mark.parametrize(
