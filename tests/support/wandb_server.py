@@ -14,12 +14,14 @@ class WandbServer(ThreadingHTTPServer):
 
     Attributes:
         streamed: what runs have sent to their file streams: metrics, the mark of a preemption, and the exit code.
+        configs: the configurations that runs have sent.
         failures: the HTTP status with which to answer all requests that contain a text, by that text.
     """
 
     def __init__(self) -> None:
         super().__init__(("127.0.0.1", 0), _Handler)
         self.streamed: list[dict[str, Any]] = []
+        self.configs: list[dict[str, Any]] = []
         self.failures: dict[str, int] = {}
 
     def reported(self, key: str) -> list[object]:
@@ -39,7 +41,10 @@ class _Handler(BaseHTTPRequestHandler):
         if self.path.endswith("file_stream"):
             self.server.streamed.append(json.loads(body))
         elif self.path.endswith("graphql") and status == 200:
-            data = _answer(json.loads(body))
+            request = json.loads(body)
+            data = _answer(request)
+            if config := (request.get("variables") or {}).get("config"):
+                self.server.configs.append(json.loads(config))
 
         answer = json.dumps({"data": data}).encode()
         self.send_response(status)
