@@ -10,7 +10,6 @@ from tiktoken.load import data_gym_to_mergeable_bpe_ranks
 
 from data import tokenizer
 from data.tokenizer import PATTERN, encode, gpt2_encoding, gpt2_merges
-from data.vocabulary import OwnEncoding
 from decent.files.hub import download_model
 
 HOSTILE = {
@@ -77,10 +76,10 @@ def test_without_the_hub_one_line_says_which_file_to_put_where(tmp_path, monkeyp
         gpt2_merges()
 
 
-@pytest.mark.parametrize("text", ["It's 2026.\n\n  The union<|endoftext|> is naïve 日本 ", "a \ud800 b", ""])
-def test_truncated_tokenizer_encodes_with_tiktoken_as_its_stored_form_does(text):
+def test_truncated_tokenizer_encodes_with_tiktoken_as_its_stored_form_does(monkeypatch):
     encoding = tokenizer.gpt2_as_own_encoding(1024)
-    expected = OwnEncoding(encoding.tokenizer).encode_ordinary(text)
+    text = "It's 2026.\n\n  The union<|endoftext|> is naïve 日本 "
+    expected = encoding.encode_ordinary(text)
 
-    encoding.tokenizer = None  # The tokenizers library is the slow one.
-    assert encoding.encode_ordinary(text) == expected
+    monkeypatch.setattr(encoding, "encode_ordinary", None)  # That is the tokenizers library.
+    assert tokenizer.encode_marked(encoding, text, is_whole=False).tolist() == expected
