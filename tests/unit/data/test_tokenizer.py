@@ -74,3 +74,12 @@ def test_without_the_hub_one_line_says_which_file_to_put_where(tmp_path, monkeyp
     place.write_bytes(merges[:1000])
     with pytest.raises(ValueError, match=r"merges\.txt: .*openai-community/gpt2"):
         gpt2_merges()
+
+
+def test_truncated_tokenizer_encodes_with_tiktoken_as_its_stored_form_does(monkeypatch):
+    encoding = tokenizer.gpt2_as_own_encoding(1024)
+    text = "It's 2026.\n\n  The union<|endoftext|> is naïve 日本 "
+    expected = encoding.encode_ordinary(text)
+
+    monkeypatch.setattr(encoding, "encode_ordinary", None)  # That is the tokenizers library.
+    assert tokenizer.encode_marked(encoding, text, is_whole=False).tolist() == expected
