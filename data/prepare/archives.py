@@ -10,7 +10,14 @@ from collections.abc import Iterator
 from typing import Any, NamedTuple, cast
 
 from data.prepare.containers import Stream, import_decompressor, on_disk
-from data.prepare.named_splits import Splits, find_pairs, find_splits, list_split_patterns
+from data.prepare.named_splits import (
+    Splits,
+    find_pairs,
+    find_splits,
+    list_joined_patterns,
+    list_split_patterns,
+    separate_words,
+)
 from data.prepare.names import find_chapters, has_group, is_description, is_hidden, is_picture, kind_of, may_be_chapter
 from data.prepare.omissions import HIDDEN, Omissions
 
@@ -43,7 +50,8 @@ class _Listing:
         name = member.name
         self._bounds = (min((name, *self._bounds)), max((name, *self._bounds)))
 
-        kind = (name,) if may_be_chapter(name) else (kind_of(name)[0], is_description(name), *list_split_patterns(name))
+        patterns = (*list_split_patterns(name), *list_joined_patterns(name))
+        kind = (name,) if may_be_chapter(name) else (kind_of(name)[0], is_description(name), *patterns)
         is_new = kind not in self._examples
         self._n_bytes[self._examples.setdefault(kind, name)] += member.n_bytes
 
@@ -56,7 +64,9 @@ class _Listing:
     def require_no_splits(self) -> None:
         chapters = self.find_chapters()
         texts = [name for name in self._n_bytes if name in chapters or not (is_description(name) or is_picture(name))]
-        _refuse(find_splits(texts, self._n_bytes.__getitem__) or find_pairs(texts))
+        paths = separate_words(texts, self._n_bytes.__getitem__)
+        splits = find_splits(paths, lambda name: self._n_bytes[paths[name]]) or find_pairs(paths)
+        _refuse({paths[name]: split for name, split in splits.items()})
 
 
 def _refuse(splits: Splits) -> None:

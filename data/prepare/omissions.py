@@ -106,5 +106,9 @@ class Omissions(BaseModel, validate_assignment=True):
         )
 
     def _format_share(self, n_bytes: int) -> str:
-        share = n_bytes / max(1, self.input_bytes - self.pictures.n_bytes)
-        return "<0.1%" if share < 0.001 else f"{share:.1%}"
+        return format_share(n_bytes, self.input_bytes - self.pictures.n_bytes)
+
+
+def format_share(n_bytes: int, total_bytes: int) -> str:
+    share = n_bytes / max(1, total_bytes)
+    return "<0.1%" if share < 0.001 else f"{share:.1%}"

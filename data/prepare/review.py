@@ -74,4 +74,7 @@ def _keeps_split(meta: Meta, replaced: Meta) -> bool:
         return True
 
     same_input = meta.input_hash == replaced.input_hash and meta.val_fraction == replaced.val_fraction
+    is_default = meta.val_fraction is None and not meta.has_fixed_validation
+    if is_default and meta.reader_version != replaced.reader_version:  # The default split depends on the version.
+        return False
     return same_input and all(split.documents == replaced.splits[name].documents for name, split in meta.splits.items())

@@ -11,7 +11,7 @@ from unittest.mock import patch
 
 import pytest
 
-from data.meta import Meta
+from data.meta import Meta, read_meta
 from data.vocabulary import OwnEncoding, keep_encoding, read_encoding
 from tests.support.launcher import ROOT
 from tests.unit.data.commands import run_main
@@ -183,9 +183,11 @@ def restore(name):
         os.utime(path, (0, 0))
 
 
-def test_dataset_of_an_older_reader_is_up_to_date_if_it_has_the_same_splits():
+def test_dataset_of_an_older_reader_is_kept_if_it_has_the_same_files():
     restore("f9caf77d-readers/titles")
-    assert "already prepared" in prepare()
+    before = snapshot("out")
+    assert "It is kept" in prepare()
+    assert snapshot("out") == before
 
 
 @pytest.mark.parametrize(
@@ -194,6 +196,7 @@ def test_dataset_of_an_older_reader_is_up_to_date_if_it_has_the_same_splits():
         *("99327da9-readers/table", "99327da9-readers/splits"),
         "f9caf77d-readers/book",
         *("ef7d0bf1-readers/copy", "ef7d0bf1-readers/header", "ef7d0bf1-readers/archive"),
+        *("e3e16403-readers/joined", "e3e16403-readers/notes"),
     ],
 )
 def test_dataset_of_an_older_reader_is_kept_until_its_input_changes(name):
@@ -212,6 +215,16 @@ def test_dataset_of_an_older_reader_is_kept_until_its_input_changes(name):
         path.touch()
     prepare()
     assert Path("out/train.bin").read_bytes() == Path("out-2/train.bin").read_bytes()
+
+
+def test_fraction_from_the_counts_gives_the_default_split_of_version_0_18():
+    """A run resumes on a dataset that was deleted if it gets the same tokens again."""
+    restore("e3e16403-readers/notes")
+    old = read_meta("out")
+    shutil.rmtree("out")
+
+    prepare(f"--val-fraction={(old.val.documents - 0.5) / (old.train.documents + old.val.documents)}")
+    assert read_meta("out").splits == old.splits
 
 
 def test_model_directory_is_not_overwritten_with_its_own_tokenizer():

@@ -1,14 +1,16 @@
-"""With few long documents, validation gets the tail of one, close to the requested size, not blank."""
+"""data/prepare/split.py: validation gets the documents that their text selects, or the tail of a long one."""
 
+import json
 import os
+from unittest.mock import patch
 
 import numpy as np
 import pytest
 
 from data.prepare.pipeline import Job, prepare
 from data.prepare.sources import local_files
-from data.prepare.split import cut_text, n_tokens_to_cut
-from data.tokenizer import gpt2_encoding
+from data.prepare.split import cut_text, n_tokens_to_cut, select_by_text, shuffle
+from data.tokenizer import MARKER, gpt2_encoding
 from tests.unit.data.commands import run_main
 
 pytestmark = pytest.mark.extended
@@ -21,6 +23,97 @@ def split(folder, texts, val_fraction=None):
     prepare(Job(local_files([f"{folder}/*.txt"], "text"), 1, val_fraction=val_fraction), folder / "out")
     train, val = (np.fromfile(folder / f"out/{name}.bin", "<u2").tolist() for name in ("train", "val"))
     return gpt2_encoding().decode(train), gpt2_encoding().decode(val)
+
+
+def hold_out(folder, texts, **options):
+    """Return the documents to train on and those to validate on."""
+    (folder / "a.jsonl").write_text("".join(json.dumps(text) + "\n" for text in texts))
+    job = Job(local_files([f"{folder}/a.jsonl"], "text"), 1, **options)
+    prepare(job, folder / "out")
+    tokens = (np.fromfile(folder / f"out/{name}.bin", "<u2").tolist() for name in ("train", "val"))
+    return [job.encoding.decode(ids).split(MARKER)[:-1] for ids in tokens]
+
+
+def draw_documents(rng, n, longest=200):
+    """Return the lengths and the checksums of some documents."""
+    return rng.integers(1, longest + 1, n, np.uint32), rng.integers(2**32, size=n, dtype=np.uint32)
+
+
+NOTES = [f"Note {i} is about the weather." for i in range(300)]
+
+
+def test_text_decides_the_split_and_not_its_position_or_its_tokens(tmp_path):
+    train, val = hold_out(tmp_path, NOTES[:200])
+    assert sorted(train + val) == sorted(NOTES[:200])
+    assert 10 <= len(val) <= 30
+
+    _, val_in_other_tokens = hold_out(tmp_path, NOTES[:200], encoding=gpt2_encoding(4096))
+    assert val_in_other_tokens == val
+
+    grown = [*reversed(NOTES), *NOTES]
+    later_train, later_val = hold_out(tmp_path, grown)
+    assert sorted(later_train + later_val) == sorted(grown)
+    assert set(later_val).isdisjoint(train + later_train)
+
+
+def test_document_that_is_read_in_parts_has_the_split_of_the_whole(tmp_path):
+    texts = [note * 5 for note in NOTES[:100]]
+    _, val = hold_out(tmp_path, texts)
+    with patch("data.prepare.documents.PART", 50), patch("data.prepare.documents.cut_long", list):
+        _, val_from_parts = split(tmp_path, [MARKER.join(texts)])
+    assert val_from_parts.split(MARKER)[:-1] == val
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_added_text_moves_no_document_into_validation(seed):
+    rng = np.random.default_rng(seed)
+    lengths, checksums = draw_documents(rng, 20_000)
+    documents = np.concatenate([np.arange(20), rng.zipf(1.2, 50_000) % 20_000])  # Some have very many copies.
+
+    trained = set()
+    for n in (20, 30, 100, 1000, 3000, 10_000, 50_000):
+        present = documents[:n]
+        is_val = select_by_text(lengths[present], checksums[present])
+        trained |= set(present[~is_val].tolist())
+        assert is_val.any()
+        assert trained.isdisjoint(present[is_val].tolist())
+
+
+@pytest.mark.parametrize(
+    ("n", "longest", "n_copies"), [(50, 200, 1), (1000, 200, 1), (10_000, 200, 1), (100_000, 5000, 1), (3000, 200, 3)]
+)
+def test_validation_has_the_size_of_a_random_split_on_average(n, longest, n_copies):
+    rng = np.random.default_rng(0)
+    n_by_text = n_at_random = 0
+    for _ in range(50):
+        lengths, checksums = (np.repeat(values, n_copies) for values in draw_documents(rng, n, longest))
+        n_by_text += select_by_text(lengths, checksums).sum()
+        n_at_random += shuffle(lengths, None)[1]
+    assert n_by_text == pytest.approx(n_at_random, rel=0.15)
+
+
+@pytest.mark.parametrize("n", [300, 30_000])
+def test_document_with_very_many_copies_neither_swells_nor_empties_validation(n):
+    lengths, checksums = draw_documents(np.random.default_rng(0), n)
+    is_val = select_by_text(lengths, checksums)
+
+    with_copies = np.concatenate([np.arange(n), np.full(5000, checksums.argmin())])
+    is_still_val = select_by_text(lengths[with_copies], checksums[with_copies])
+    assert not is_still_val[n:].any()
+    assert 0.8 * is_val.sum() < is_still_val.sum() < is_val.sum()
+
+
+def test_documents_that_all_have_many_copies_are_held_out_whole(tmp_path):
+    train, val = hold_out(tmp_path, NOTES[:100] * 25)
+    assert set(val).isdisjoint(train)
+    assert 100 <= len(val) <= 400
+
+
+@pytest.mark.parametrize("texts", [["A note."] * 1000, ["A café."] * 9 + ["text"], ["a", "a"]])
+def test_equal_documents_leave_most_text_for_training(tmp_path, texts):
+    train, val = hold_out(tmp_path, texts)
+    assert len(val) == max(1, len(texts) // 10)
+    assert sorted(filter(None, train + val)) == sorted(texts)
 
 
 @pytest.mark.linux
