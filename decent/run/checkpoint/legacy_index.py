@@ -1,6 +1,7 @@
 """Supplying the entries of format.Metadata that older versions did not write into a checkpoint's index."""
 
 import json
+import re
 from collections.abc import Sequence
 from typing import cast
 
@@ -12,6 +13,7 @@ def upgrade_about(stored: Metadata, *, step: int, checkpoint_id: str) -> Metadat
 
     Checkpoints from before version 0.2 may lack their layout. Those from before version 0.5 name no run, and record
     starts only under `decent join`. One that records no starts is the first that its descendants know of.
+    Up to version 0.18, the seed is only a part of the data's order, and before version 0.2 it may be unknown.
     """
     defaults: Metadata = {
         "island_size": 1,
@@ -20,6 +22,9 @@ def upgrade_about(stored: Metadata, *, step: int, checkpoint_id: str) -> Metadat
         "run": "",
         "joined": "ancestry" in stored or "lineage" in stored,
     }
+    if "data_position" in stored and (seed := re.search(r"seed (\d+), context \d+$", stored["data_position"]["order"])):
+        defaults["seed"] = int(seed[1])
+
     starts = stored.get("ancestry") or {**stored.get("lineage", {}), checkpoint_id[:12]: step}
     return cast(Metadata, {**defaults, **stored, "ancestry": starts})
 
