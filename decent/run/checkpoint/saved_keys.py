@@ -15,8 +15,8 @@ def select_misspelled(run_dir: Path, gone: Iterable[str]) -> list[str]:
     indexes = read_indexes(list_checkpoints(run_dir))
     whole = [index for index in indexes if not index.about.get("left")]
     describing = whole or indexes  # An emergency checkpoint need not replace config.toml.
-    if not describing or "keys" not in describing[-1].about:
+    if not describing or "keys" not in describing[-1].stored_about:
         return []
 
-    keys = {key for index in indexes for key in index.about.get("keys", [])}
+    keys = {key for index in indexes for key in index.stored_about.get("keys", [])}
     return [name for name in gone if not any(key == name or key.startswith(f"{name}.") for key in keys)]

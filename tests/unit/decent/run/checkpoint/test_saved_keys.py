@@ -4,10 +4,8 @@ import pytest
 
 from config import Config
 from decent.run.checkpoint.format import checkpoint_name
-from decent.run.checkpoint.manager import describe_run
 from decent.run.checkpoint.saved_keys import select_misspelled
 from decent.run.checkpoint.storage import write_index
-from tests.support.run_dirs import WORLD
 
 UNLISTED = {}
 WITH_KEY = {"keys": ["train.x"]}
@@ -42,5 +40,5 @@ def test_key_is_misspelled_only_if_the_checkpoints_prove_it(tmp_path, abouts, is
 
 
 def test_renamed_keys_and_whole_tables_can_be_gone(tmp_path):
-    write_indexes(tmp_path, [describe_run(Config(), WORLD)])
+    write_indexes(tmp_path, [{"keys": list(Config().by_key())}])
     assert select_misspelled(tmp_path, ["train.gossip_every", "train.optim", "train.opti"]) == ["train.opti"]
