@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
 # Copies the Python files and each pyproject.toml of the working directory and of its source directories to TARGET.
-# snapshot.py runs a program from such a copy.
+# snapshot.py runs a program from such a copy. In a git checkout, TARGET/.git-state records what checkout.py asks git.
 #   bash copy_sources.sh TARGET
 #
 # This is a shell script because a SLURM job may have no Python outside its container. `decent join` also runs it on
@@ -54,4 +54,14 @@ holds_modules() {
         END { exit !(has_module && NR <= limit) }'
 }
 
-copy_directory . "$1"
+describe_git() {
+    git rev-parse --short=12 HEAD
+    printf '\0'
+    git --no-optional-locks status --porcelain -z --no-renames --untracked-files=normal --ignored=matching
+} 2>/dev/null
+
+copy_directory . "$1" || exit
+if [ -e .git ]; then
+    describe_git | cat >"$1/.git-state" || exit
+    [ "${PIPESTATUS[0]}" = 0 ] || rm "$1/.git-state" # git is missing, or refuses the checkout.
+fi

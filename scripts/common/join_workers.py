@@ -19,9 +19,8 @@ from decent.join.attempt import LacksMemory
 from decent.join.machine import Machine
 from decent.join.run_facts import RunFacts
 from decent.join.workers import Program
-from decent.ranks.launch import Note, Notes
+from decent.ranks.launch import Notes
 from decent.ranks.liveness import LINK_S
-from decent.run.code_version import running_version
 from decent.settings.config_file import Table
 from scripts.common import join_settings
 
@@ -115,6 +114,4 @@ def wait_for_memory(settings: Table, run: RunFacts, n_workers: int, *, report: C
 @contextmanager
 def new_notes(log_dir: Path | None = None) -> Generator[Notes]:
     with admission.scratch_directory(log_dir or Path(tempfile.gettempdir())) as directory:
-        notes = Notes(directory)
-        notes.write(Note.VERSION, running_version())
-        yield notes
+        yield Notes(directory)

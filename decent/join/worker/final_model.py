@@ -13,13 +13,13 @@ import torch
 
 from decent.errors import first_line
 from decent.files.atomic import new_file
-from decent.join.worker.transfer import send_tensors
 from decent.ranks.collectives import Hop, checksum, plan_transfers
 from decent.ranks.launch import machine_name
 from decent.ranks.world import World
 from decent.run.checkpoint.space import tensor_bytes
 from decent.run.checkpoint.storage import list_tensors, map_tensors
 from decent.run.weights.best_model import BestModel, BestModelFile, Score, read_best_model
+from decent.run.weights.sending import send_tensors
 
 _TOKENIZERS = "tokenizer*.json"  # the files that a best model includes
 

@@ -1,18 +1,18 @@
 """Sending the model to the ranks that lack it, in one or two bytes per parameter."""
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 
 import torch
 from torch import Tensor, nn
 
 from decent.codecs.int8 import GROUP, AbsmaxInt8
 from decent.gossip.momentum import pad_to_multiple
-from decent.ranks.collectives import PIECE_BYTES, Hop, are_equal, plan_transfers, send_along_, synchronize_
+from decent.ranks.collectives import are_equal, plan_transfers, synchronize_
 from decent.ranks.launch import machine_name
-from decent.ranks.transfer_log import log_transfer
 from decent.ranks.world import World
 from decent.run.progress import announce
+from decent.run.weights.sending import send_tensors
 
 
 def send_weights_(
@@ -65,29 +65,6 @@ def send_weights_(
             if tensor in quantized:
                 new_values = codec.decode(new_values)[: tensor.numel()].view(tensor.shape)
             tensor.detach().copy_(new_values)
-
-
-def send_tensors(
-    world: World, templates: Sequence[Tensor], values: Sequence[Tensor], *, hops: Sequence[Hop], what: str
-) -> Iterator[Tensor]:
-    """Send tensors in one buffer, and return them. A collective. Only a destination may read the result.
-
-    Args:
-        templates: meta tensors with the shapes and dtypes to send, the same on all ranks.
-        values: the tensors on a rank at which hops begin, and none on the others.
-    """
-    sizes = [template.nbytes for template in templates]
-    message = torch.empty(sum(sizes), dtype=torch.uint8, device="cpu")
-    slots = message.split(sizes)
-    for tensor, template, slot in zip(values, templates, slots, strict=False):
-        slot.copy_(tensor.detach().to("cpu", template.dtype).contiguous().view(-1).view(torch.uint8))
-
-    announce(None)
-    report_progress = log_transfer(what, len(message))
-    for start in range(0, len(message), PIECE_BYTES):
-        send_along_(hops, message[start : start + PIECE_BYTES], world)
-        report_progress(start + PIECE_BYTES)
-    return (slot.clone().view(like.dtype).view(like.shape) for slot, like in zip(slots, templates, strict=True))
 
 
 def share_initial_weights_(world: World, module: nn.Module) -> None:
