@@ -8,7 +8,7 @@ import io
 import os
 import stat
 import time
-from collections.abc import Collection, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path, PurePosixPath
 from types import ModuleType
@@ -20,7 +20,7 @@ from loguru import logger
 from decent.files import reading
 from decent.files.atomic import log_write_errors, new_file
 from decent.files.checkout import Checkout
-from decent.run.code_version import hash_program, running_checkout
+from decent.run.code_version import running_checkout
 from decent.run.program_files import CHECKOUT, Source, find_script, list_imported, list_program, list_script_frames
 from decent.run.progress import log_setting
 from decent.run.sources import name_archive, read_once
@@ -33,13 +33,13 @@ class _Entry(NamedTuple):
     mode: int
 
 
-def keep_program(run_dir: Path, model_modules: Collection[ModuleType]) -> None:
+def keep_program(run_dir: Path, model_modules: Iterable[ModuleType], *, source_hash: str) -> None:
     """Write this process's program into the run directory, and log which of its imports stay out."""
     with log_write_errors("The run's copy of its code"):
         program = list_program(model_modules)
         imported = list_imported()
         kept = _select_kept(program, imported, running_checkout())
-        path = run_dir / name_archive(hash_program(program))
+        path = run_dir / name_archive(source_hash)
 
         omitted = [source for name, source in imported.items() if name not in kept]
         if omitted:

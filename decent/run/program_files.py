@@ -18,6 +18,10 @@ _PACKAGE = Path(__file__).parents[1]
 CHECKOUT = (_PACKAGE / "program" if (_PACKAGE / "program").exists() else _PACKAGE.parent).resolve()
 
 _SCRIPT_NAMES = ("__main__", "__mp_main__")
+_LAUNCHER = "decent.files.snapshot"  # It starts a job from its copy, and so its __file__ is not in the checkout.
+
+# torch imports the code that it generates, and the tests fork their workers from a server.
+_OTHER_PACKAGES = (*_SCRIPT_NAMES, "torch", "tests")
 _STANDARD_LIBRARY = os.path.dirname(os.__file__) + os.sep
 
 
@@ -65,8 +69,7 @@ def list_imported() -> dict[str, Source]:
     sources = []
     for name, module in sys.modules.copy().items():
         package = name.partition(".")[0]
-        is_launcher = package in (*_SCRIPT_NAMES, "tests")  # The tests fork their workers from a server.
-        if package in sys.stdlib_module_names or is_launcher:
+        if package in sys.stdlib_module_names or package in _OTHER_PACKAGES or name == _LAUNCHER:
             continue
 
         path = inspect.getattr_static(module, "__file__", None)  # Any other lookup may load a lazy module.
@@ -122,5 +125,8 @@ def _beside(source: Source, name: str) -> Source:
 
 
 def _is_library(path: str) -> bool:
-    path = path.removeprefix(f"{CHECKOUT}/")  # The checkout may hold an environment, or be installed in one.
-    return path.startswith(_STANDARD_LIBRARY) or "/site-packages/" in path or "/dist-packages/" in path
+    if "-packages/" not in path:
+        return path.startswith(_STANDARD_LIBRARY)
+
+    rest = path.removeprefix(str(CHECKOUT))  # The checkout may hold an environment, or be installed in one.
+    return "/site-packages/" in rest or "/dist-packages/" in rest

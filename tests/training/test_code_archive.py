@@ -148,7 +148,8 @@ def add_secrets(checkout):
     others = ["data/download.py", "data/mine/prepare.py", "decent/private/__init__.py", "optim/local.py", "unused.py"]
     write_files(checkout, dict.fromkeys(imported + others, SECRET))
     write_files(checkout, {"data/mixture.py": "SHARE = 1\n", ".gitignore": "log/\n__pycache__/\nlocal.py\nprivate/\n"})
-    edit(checkout / "train.py", "import torch\n", "import torch, data.mixture, decent.local, helper, tools.login\n")
+    edit(checkout / "train.py", "import torch\n", "import torch, decent.local, helper\n")
+    edit(checkout / "train.py", "    with start_loop(", "    import data.mixture, tools.login\n    with start_loop(")
     return imported
 
 
