@@ -4,7 +4,8 @@ import os
 import subprocess
 from collections.abc import Set
 from contextlib import suppress
-from pathlib import Path, PurePosixPath
+from itertools import accumulate
+from pathlib import Path
 from typing import NamedTuple
 
 _RECORD_OF_COPY = ".git-state"  # copy_sources.sh writes this in place of .git, with the same two commands.
@@ -50,4 +51,5 @@ def _ask_git(root: Path) -> bytes:
 
 
 def _covers(paths: Set[str], name: str) -> bool:
-    return name in paths or any(str(parent) in paths for parent in PurePosixPath(name).parents)
+    """Return whether a file, or one of the directories above it, is among the paths."""
+    return any(path in paths for path in accumulate(name.split("/"), "{}/{}".format))

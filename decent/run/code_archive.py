@@ -4,13 +4,14 @@ People share their runs, so the files that may hold tokens stay out: a user's mo
 model, the files that git ignores, and those directly in data/ that the run has not imported, such as a download script.
 """
 
+import functools
 import io
 import os
 import stat
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from types import ModuleType
 from typing import NamedTuple
 from zipfile import ZIP_DEFLATED, BadZipFile, ZipFile, ZipInfo
@@ -96,11 +97,17 @@ def _is_running_text(text: bytes) -> bool:
 def _find_mode(source: Source) -> int:
     """Return a file's permissions, without the readers that may not enter its directories in the checkout."""
     mode = stat.S_IMODE(source.file.stat().st_mode)
-    for parent in PurePosixPath(source.name).parents if source.is_in_checkout else ():
-        with suppress(FileNotFoundError):  # Under `join` and SLURM, the checkout may have changed.
-            may_enter = (CHECKOUT / parent).stat().st_mode & (stat.S_IXGRP | stat.S_IXOTH)
-            mode &= stat.S_IRWXU | may_enter * 0o7  # This turns each x into rwx.
-    return mode
+    return mode & _find_permitted(os.path.dirname(source.name)) if source.is_in_checkout else mode
+
+
+@functools.cache
+def _find_permitted(directory: str) -> int:
+    """Return all permissions of the users who can reach a directory from the top of the checkout."""
+    permitted = _find_permitted(os.path.dirname(directory)) if directory else 0o777
+    with suppress(FileNotFoundError):  # Under `join` and SLURM, the checkout may have changed.
+        may_enter = (CHECKOUT / directory).stat().st_mode & (stat.S_IXGRP | stat.S_IXOTH)
+        permitted &= stat.S_IRWXU | may_enter * 0o7  # This turns each x into rwx.
+    return permitted
 
 
 def _extend_archive(path: Path, entries: Mapping[str, _Entry]) -> None:
@@ -119,7 +126,7 @@ def _extend_archive(path: Path, entries: Mapping[str, _Entry]) -> None:
         for name, entry in sorted(entries.items()):
             info = ZipInfo(name, time.localtime()[:6])
             info.external_attr = (stat.S_IFREG | entry.mode) << 16
-            archive.writestr(info, entry.text, ZIP_DEFLATED)
+            archive.writestr(info, entry.text, ZIP_DEFLATED, compresslevel=1)
 
     with new_file(path, mode=mode) as file:
         file.write(contents.getvalue())

@@ -5,7 +5,7 @@ import os
 import sys
 import traceback
 from collections.abc import Iterable, Iterator
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 from types import FrameType, ModuleType
 from typing import NamedTuple
 
@@ -47,14 +47,15 @@ def list_our_files() -> list[Source]:
     for module in modules:
         source = _describe_module(module)
         directory = source.file.parent
-        if source.file.name == "__init__.py":
-            sources += [_beside(source, path.relative_to(directory).as_posix()) for path in list_package(directory)]
-        else:
-            sources.append(source)
-
+        files = list(list_package(directory)) if source.file.name == "__init__.py" else [source.file]
         if module.__name__ == "config":
-            sources.append(_beside(source, "train.py"))
-    return [source for source in sources if source.file.is_file()]
+            files.append(directory / "train.py")
+
+        prefix = source.name.removesuffix(source.file.name)
+        for file in filter(os.path.isfile, files):
+            name = prefix + str(file).removeprefix(f"{directory}/")
+            sources.append(Source(name, file, source.is_in_checkout))
+    return sources
 
 
 def list_package(directory: Path) -> Iterator[Path]:
@@ -109,19 +110,15 @@ def _describe_module(module: ModuleType) -> Source:
 
 def _describe(original: str, file: Path, *, depth: int) -> Source:
     """Return a file with its name. Outside the checkout, that consists of the last `depth` parts of its path."""
-    path = Path(os.path.abspath(original))
-    if path.is_relative_to(CHECKOUT):
-        return Source(path.relative_to(CHECKOUT).as_posix(), file, is_in_checkout=True)
+    absolute = os.path.abspath(original)
+    if absolute.startswith(f"{CHECKOUT}/"):
+        return Source(absolute.removeprefix(f"{CHECKOUT}/"), file, is_in_checkout=True)
 
+    path = Path(absolute)
     for parent in path.parents:
         if parent.resolve() == CHECKOUT:  # The path leads there through a link.
             return Source(path.relative_to(parent).as_posix(), file, is_in_checkout=True)
     return Source("/".join(path.parts[-depth:]), file, is_in_checkout=False)
-
-
-def _beside(source: Source, name: str) -> Source:
-    """Return the file with this path below the directory of another one."""
-    return source._replace(name=str(PurePosixPath(source.name).parent / name), file=source.file.parent / name)
 
 
 def _is_library(path: str) -> bool:
