@@ -13,8 +13,8 @@ from decent.diloco.arguments import Arguments
 from decent.diloco.mean import Change, MeanChange
 from decent.diloco.rates import BLOCKING_RATES, OuterRates
 from decent.diloco.state import OuterState
+from decent.ranks.detection.liveness import blame_all
 from decent.ranks.groups import transport_device
-from decent.ranks.liveness import blame_all
 from decent.ranks.waiting import wait_for_collectives, wait_for_work
 from decent.replica.averager import Averager
 from decent.replica.base import SCRATCH_NUMEL

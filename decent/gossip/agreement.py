@@ -7,8 +7,8 @@ import numpy as np
 
 from decent.errors import SetupError
 from decent.gossip.rounds import TOLERANCE
+from decent.ranks.detection.liveness import blame_all
 from decent.ranks.groups import ensure_cpu_group
-from decent.ranks.liveness import blame_all
 from decent.ranks.world import World
 from decent.topology import Topology, naming_round
 

@@ -5,7 +5,7 @@ import socket
 from contextlib import suppress
 from typing import NamedTuple
 
-from decent.ranks.sockets import Inodes
+from decent.ranks.networking.sockets import Inodes
 
 
 class Ends(NamedTuple):

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple, cast
 import torch.distributed as dist
 
 from decent.ranks import groups
-from decent.ranks.noticeboard import Noticeboard
+from decent.ranks.detection.noticeboard import Noticeboard
 from decent.ranks.waiting import CHECK_INTERVAL_S, waits_are_aborted
 
 _LEFT_AT = b"left at "

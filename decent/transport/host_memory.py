@@ -17,7 +17,7 @@ from concurrent import futures
 import torch
 from torch import Tensor
 
-from decent.ranks.cuda_driver import is_under_wsl
+from decent.ranks.connecting.cuda_driver import is_under_wsl
 from decent.ranks.groups import transport_device
 from decent.ranks.waiting import wait_until
 from decent.transport.background import Background, CudaStream, Thread

@@ -19,8 +19,8 @@ from decent.join.attempt import LacksMemory
 from decent.join.machine import Machine
 from decent.join.run_facts import RunFacts
 from decent.join.workers import Program
+from decent.ranks.detection.liveness import LINK_S
 from decent.ranks.launch import Notes
-from decent.ranks.liveness import LINK_S
 from decent.settings.config_file import Table
 from scripts.common import join_settings
 

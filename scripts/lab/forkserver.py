@@ -102,7 +102,7 @@ def start_fork_servers(
 
 def serve() -> None:
     """Run the jobs that arrive on stdin, and reply to each on stdout."""
-    from decent.ranks.store import host_store  # The client side of this module does not need torch.
+    from decent.ranks.networking.store import host_store  # The client side of this module does not need torch.
 
     for module in PRELOADED_MODULES:
         import_module(module)

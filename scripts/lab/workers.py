@@ -34,8 +34,8 @@ def local_workers(
 ) -> Generator[list[BaseProcess]]:
     """Run a function in all n workers during the block. They listen on loopback only, also as several nodes."""
     # These import torch, which the commands do not need for --help.
-    from decent.ranks.network import LOOPBACK_ADDRESS, LOOPBACK_SETTINGS
-    from decent.ranks.store import host_store
+    from decent.ranks.networking.network import LOOPBACK_ADDRESS, LOOPBACK_SETTINGS
+    from decent.ranks.networking.store import host_store
 
     store = host_store(LOOPBACK_ADDRESS, 0, STORE_TIMEOUT)
     layout = Layout(n, per_node, LOOPBACK_ADDRESS, store.port)

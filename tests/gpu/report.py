@@ -7,7 +7,7 @@ from collections import Counter
 import torch
 
 from config import load_config
-from decent.ranks.cuda_driver import _driver_version
+from decent.ranks.connecting.cuda_driver import _driver_version
 from decent.run.hardware.gpus import identify_gpu
 from scripts.common import hardware
 from scripts.common.runtime_model import mean_step_s

@@ -13,7 +13,7 @@ from pathlib import Path
 import torch.distributed as dist
 
 from decent import World
-from decent.ranks.sockets import open_sockets
+from decent.ranks.networking.sockets import open_sockets
 
 
 def run_workers(launcher, n, function, *args, local_world_size=None, env=None, timeout_s=90):

@@ -6,7 +6,8 @@ from pathlib import Path
 
 import torch.distributed as dist
 
-from decent.ranks import liveness, rendezvous
+from decent.ranks.connecting import rendezvous
+from decent.ranks.detection import liveness
 from decent.run.loop import Loop
 from tests.support.injection import before_call
 

@@ -11,7 +11,7 @@ from functools import partial
 import numpy as np
 import pytest
 
-from decent.ranks.liveness import LINK_S
+from decent.ranks.detection.liveness import LINK_S
 from decent.run.checkpoint.manager import GOSSIP_LAG_STEPS
 from scripts.lab.network import build_lab
 from tests.support.join_commands import ENDLESS, JOIN, Machine, stopping

@@ -56,7 +56,7 @@ def test_network_interfaces_are_found():
     program = """
 import sys, torch.distributed
 sys.platform = "darwin"
-from decent.ranks.network import interfaces
+from decent.ranks.networking.network import interfaces
 print(interfaces())
 """
     assert "127.0.0.1" in python("-c", program)

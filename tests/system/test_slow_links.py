@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import pytest
 
-from decent.ranks.liveness import LINK_S
+from decent.ranks.detection.liveness import LINK_S
 from scripts.lab.network import build_lab
 from tests.support.checkpoints import steps_saved
 from tests.support.faults.processes import host_own_store, record_pid, recorded_pids, set_variables

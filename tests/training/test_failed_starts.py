@@ -15,7 +15,8 @@ import pytest
 import torch.distributed as dist
 
 from decent import World
-from decent.ranks import failed_start, network, rendezvous, store
+from decent.ranks.connecting import failed_start, rendezvous
+from decent.ranks.networking import network, store
 from decent.run import failure
 from tests.support.faults.peers import name_nodes
 from tests.support.faults.processes import (

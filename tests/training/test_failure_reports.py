@@ -15,8 +15,9 @@ import torch.distributed as dist
 
 from decent import DecentDP, DiLoCo, World
 from decent.files import lines
-from decent.ranks import failed_start, groups
-from decent.ranks.liveness import Liveness, blame
+from decent.ranks import groups
+from decent.ranks.connecting import failed_start
+from decent.ranks.detection.liveness import Liveness, blame
 from decent.run.loop import Loop
 from tests.support.checkpoints import SAVING, run_in
 from tests.support.faults.peers import hear_nothing_from

@@ -16,7 +16,7 @@ from decent.diloco.state import OuterState, restore_
 from decent.diloco.streaming.exchange import FragmentExchange
 from decent.ranks.collectives import synchronize_
 from decent.ranks.connection import Connection
-from decent.ranks.liveness import blame_all
+from decent.ranks.detection.liveness import blame_all
 from decent.ranks.world import World
 from decent.transport.background import Instant
 from decent.transport.tuner import Tuner

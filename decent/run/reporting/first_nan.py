@@ -6,9 +6,9 @@ peers. An all-reduce spreads a NaN in a gradient at once, so islands can show on
 
 from collections.abc import Mapping, Sequence
 
-from decent.ranks.diagnosis import ExitReason, Report
-from decent.ranks.liveness import LossHistory
-from decent.ranks.store import name_ranks
+from decent.ranks.detection.diagnosis import ExitReason, Report
+from decent.ranks.detection.liveness import LossHistory
+from decent.ranks.networking.store import name_ranks
 from decent.run.reporting.divergence import ExplosionAlarm
 
 

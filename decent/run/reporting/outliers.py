@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from loguru import logger
 
-from decent.ranks.store import name_ranks
+from decent.ranks.networking.store import name_ranks
 from decent.run.interfaces import Dataset
 from decent.run.reporting.divergence import ExplosionAlarm
 from decent.run.reporting.metrics import Metrics

@@ -7,8 +7,8 @@ from pathlib import Path
 from types import SimpleNamespace
 
 from decent.ranks import world
-from decent.ranks.keepalive import Closed, Links
-from decent.ranks.liveness import Liveness
+from decent.ranks.detection.keepalive import Closed, Links
+from decent.ranks.detection.liveness import Liveness
 from tests.support.faults.processes import set_attribute
 from tests.support.injection import arm, current_rank, inject, replacing
 from tests.support.launcher import wait_until

@@ -18,8 +18,8 @@ from decent.join.lobby import Visitor
 from decent.join.machine import Machine
 from decent.join.quarantine import Quarantine
 from decent.ranks.launch import Notes
-from decent.ranks.sockets import recording_sockets, shut_down
-from decent.ranks.store import host_store
+from decent.ranks.networking.sockets import recording_sockets, shut_down
+from decent.ranks.networking.store import host_store
 from tests.support.launcher import wait_until
 
 pytestmark = pytest.mark.extended

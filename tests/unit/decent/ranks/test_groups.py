@@ -10,7 +10,7 @@ from torch.distributed import distributed_c10d
 from torch.testing._internal.distributed.fake_pg import FakeStore
 
 from decent.ranks import groups
-from decent.ranks.liveness import is_communication_error
+from decent.ranks.detection.liveness import is_communication_error
 
 
 def test_rank_outside_a_gloo_group_does_not_split_nccls_communicator(monkeypatch):

@@ -2,7 +2,7 @@
 
 import pytest
 
-from decent.ranks.diagnosis import ExitReason, Report
+from decent.ranks.detection.diagnosis import ExitReason, Report
 from decent.run.reporting.first_nan import find_first_ranks
 
 DIED = Report(ExitReason.DIED)

@@ -1,12 +1,12 @@
-"""decent/ranks/nccl_errors.py, with the errors that torch raises for a failed call of NCCL."""
+"""decent/ranks/detection/nccl_errors.py, with the errors that torch raises for a failed call of NCCL."""
 
 import pytest
 import torch.distributed as dist
 
 from decent.errors import PeerError
-from decent.ranks import nccl_errors
-from decent.ranks.liveness import is_communication_error
-from decent.ranks.nccl_errors import NcclError, find_nccl_error, select_cause
+from decent.ranks.detection import nccl_errors
+from decent.ranks.detection.liveness import is_communication_error
+from decent.ranks.detection.nccl_errors import NcclError, find_nccl_error, select_cause
 
 RESULT = "unhandled cuda error (run with NCCL_DEBUG=INFO for details)"
 REMOTE = "remote process exited or there was a network error"

@@ -17,9 +17,9 @@ from typing import NamedTuple
 from weakref import WeakSet
 
 from decent.errors import PeerError
-from decent.ranks.network import NETWORK_ADVICE, listening_address
-from decent.ranks.sockets import fail_after_silence
-from decent.ranks.store import AskAll, name_ranks
+from decent.ranks.networking.network import NETWORK_ADVICE, listening_address
+from decent.ranks.networking.sockets import fail_after_silence
+from decent.ranks.networking.store import AskAll, name_ranks
 
 CONNECT_TIMEOUT_S = 60  # All ranks start to connect at the same moment, right after the rendezvous.
 RANK_BYTES = 4  # A rank introduces itself with its number, and with the ticket that its peer has put into the store.

@@ -27,12 +27,13 @@ import torch.distributed as dist
 from loguru import logger
 
 from decent.errors import NonFiniteLoss, PeerError, SetupError, first_line
-from decent.ranks import groups, noticeboard
-from decent.ranks.diagnosis import Evidence, ExitReason, Report, diagnose
-from decent.ranks.keepalive import Closed, Links
-from decent.ranks.nccl_errors import NcclError, find_async_error, find_nccl_error, is_nccl_error
+from decent.ranks import groups
+from decent.ranks.detection import noticeboard
+from decent.ranks.detection.diagnosis import Evidence, ExitReason, Report, diagnose
+from decent.ranks.detection.keepalive import Closed, Links
+from decent.ranks.detection.nccl_errors import NcclError, find_async_error, find_nccl_error, is_nccl_error
+from decent.ranks.networking.store import ask_all, name_ranks
 from decent.ranks.placement import Placement
-from decent.ranks.store import ask_all, name_ranks
 from decent.ranks.waiting import WaitAborted, abort_waits, note_failure, start_daemon, waits_are_aborted
 
 # A node that has been silent for this long counts as lost, unless the launch sets a limit.

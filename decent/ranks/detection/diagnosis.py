@@ -9,8 +9,8 @@ from enum import StrEnum, auto
 from typing import NamedTuple, Self
 
 from decent.errors import PeerError, SetupError, first_line
-from decent.ranks.nccl_errors import NcclError, select_cause
-from decent.ranks.store import name_ranks
+from decent.ranks.detection.nccl_errors import NcclError, select_cause
+from decent.ranks.networking.store import name_ranks
 
 
 class ExitReason(StrEnum):

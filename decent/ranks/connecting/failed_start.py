@@ -15,7 +15,7 @@ from typing import NamedTuple
 import torch.distributed as dist
 
 from decent.errors import SetupError, UnreachableError
-from decent.ranks.store import call_store
+from decent.ranks.networking.store import call_store
 
 TIMEOUT_S: float = 10  # A rank that has died, or that runs an earlier version, never confirms the cause.
 _STDERR_FD = 2

@@ -9,8 +9,8 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from decent.ranks import cuda_driver
-from decent.ranks.cuda_driver import explain_old_driver, explain_old_gpu, explain_unusable_job_gpus
+from decent.ranks.connecting import cuda_driver
+from decent.ranks.connecting.cuda_driver import explain_old_driver, explain_old_gpu, explain_unusable_job_gpus
 from scripts.load_model import load_gpt
 from tests.support.faults.processes import pretend_one_gpu
 from tests.support.injection import inject

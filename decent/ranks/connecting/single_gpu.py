@@ -11,7 +11,7 @@ from dataclasses import replace
 
 import torch
 
-from decent.ranks.cuda_driver import VISIBILITY_VARIABLES
+from decent.ranks.connecting.cuda_driver import VISIBILITY_VARIABLES
 from decent.ranks.launch import machine_name
 from decent.ranks.placement import Placement, explain_too_few_gpus
 

@@ -17,8 +17,8 @@ from torch.distributed.elastic.rendezvous.static_tcp_rendezvous import StaticTCP
 from torch.distributed.launcher.api import LaunchConfig
 
 from decent.ranks.launch import LOCAL_RUN_ID
-from decent.ranks.network import LOOPBACK_ADDRESS, LOOPBACK_SETTINGS
-from decent.ranks.store import host_store
+from decent.ranks.networking.network import LOOPBACK_ADDRESS, LOOPBACK_SETTINGS
+from decent.ranks.networking.store import host_store
 
 
 class Outcome(NamedTuple):

@@ -1,4 +1,4 @@
-"""decent/ranks/single_gpu.py: telling whether two workers that each see one GPU see the same."""
+"""decent/ranks/connecting/single_gpu.py: telling whether two workers that each see one GPU see the same."""
 
 from dataclasses import replace
 from types import SimpleNamespace
@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 
-from decent.ranks.single_gpu import explain_shared_gpu, take_single_gpu
+from decent.ranks.connecting.single_gpu import explain_shared_gpu, take_single_gpu
 from decent.ranks.world import World
 
 

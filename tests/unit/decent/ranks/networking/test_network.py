@@ -12,8 +12,9 @@ import torch
 import torch.distributed as dist
 
 from decent import PeerError, World
-from decent.ranks import network, rendezvous
-from decent.ranks.store import ask_all
+from decent.ranks.connecting import rendezvous
+from decent.ranks.networking import network
+from decent.ranks.networking.store import ask_all
 from tests.support.launcher import ROOT
 
 ERROR_HANDLING = "TORCH_NCCL_ASYNC_ERROR_HANDLING"
@@ -116,5 +117,7 @@ def test_nccl_backend_does_not_abort_a_survivor_before_it_can_save(monkeypatch, 
 
 @pytest.mark.extended
 def test_deprecated_module_of_torch_may_be_gone():
-    program = "import sys; sys.modules['torch.distributed.nn.functional'] = None; import decent.ranks.rendezvous"
+    program = (
+        "import sys; sys.modules['torch.distributed.nn.functional'] = None; import decent.ranks.connecting.rendezvous"
+    )
     subprocess.run([sys.executable, "-c", program], check=True, cwd=ROOT)

@@ -22,7 +22,7 @@ from typing import NamedTuple
 
 from decent.errors import UnreachableError
 from decent.ranks.launch import machine_name
-from decent.ranks.store import AskAll
+from decent.ranks.networking.store import AskAll
 
 LOOPBACK_ADDRESS = "127.0.0.1"
 LOOPBACK_INTERFACE = "lo0" if sys.platform == "darwin" else "lo"

@@ -1,4 +1,4 @@
-"""decent/ranks/diagnosis.py: which cause follows from which reports."""
+"""decent/ranks/detection/diagnosis.py: which cause follows from which reports."""
 
 import json
 from typing import NamedTuple
@@ -6,8 +6,8 @@ from typing import NamedTuple
 import pytest
 
 from decent.errors import PeerError, SetupError
-from decent.ranks.diagnosis import Evidence, ExitReason, Report, diagnose
-from decent.ranks.nccl_errors import NcclError
+from decent.ranks.detection.diagnosis import Evidence, ExitReason, Report, diagnose
+from decent.ranks.detection.nccl_errors import NcclError
 
 STEP = 7  # in which rank 0 communicates
 

@@ -1,10 +1,10 @@
-"""decent/ranks/flight_recorder.py. The dumps themselves are tested on the null GPU."""
+"""decent/ranks/detection/flight_recorder.py. The dumps themselves are tested on the null GPU."""
 
 import os
 import re
 import subprocess
 
-from decent.ranks.flight_recorder import dump_on_request
+from decent.ranks.detection.flight_recorder import dump_on_request
 from tests.support.launcher import ROOT
 
 

@@ -8,8 +8,8 @@ from hypothesis import strategies as st
 from config import load_config
 from decent import World, build_topology
 from decent.errors import SetupError
-from decent.ranks import rendezvous
-from decent.ranks.rendezvous import PROTOCOL, Greeting, choose_transport, find_node, require_compatible
+from decent.ranks.connecting import rendezvous
+from decent.ranks.connecting.rendezvous import PROTOCOL, Greeting, choose_transport, find_node, require_compatible
 from decent.run.start import may_use_subgroups
 from decent.transport.links import list_collectives
 from tests.support.launcher import ROOT

@@ -28,16 +28,18 @@ from torch.distributed.constants import default_pg_timeout
 from torch.distributed.rendezvous import rendezvous
 
 from decent.errors import DriverError, LaunchError, PeerError, SetupError, first_line
-from decent.ranks import flight_recorder, groups, network
-from decent.ranks.cuda_driver import explain_old_driver, explain_old_gpu, explain_unusable_job_gpus
-from decent.ranks.failed_start import noting_failure
-from decent.ranks.file_limit import raise_file_limit
+from decent.ranks import groups
+from decent.ranks.connecting.cuda_driver import explain_old_driver, explain_old_gpu, explain_unusable_job_gpus
+from decent.ranks.connecting.failed_start import noting_failure
+from decent.ranks.connecting.single_gpu import explain_shared_gpu
+from decent.ranks.detection import flight_recorder
+from decent.ranks.detection.liveness import Liveness, is_communication_error, silence_limit
 from decent.ranks.launch import launcher_hosts_store, machine_name
-from decent.ranks.liveness import Liveness, is_communication_error, silence_limit
+from decent.ranks.networking import network
+from decent.ranks.networking.file_limit import raise_file_limit
+from decent.ranks.networking.sockets import Inodes, fail_after_silence, recording_sockets
+from decent.ranks.networking.store import GRACE_S, AskAll, ask_all, call_store, host_store
 from decent.ranks.placement import Placement, Transport, number_nodes
-from decent.ranks.single_gpu import explain_shared_gpu
-from decent.ranks.sockets import Inodes, fail_after_silence, recording_sockets
-from decent.ranks.store import GRACE_S, AskAll, ask_all, call_store, host_store
 from decent.ranks.waiting import waiting_for_ranks
 
 PROTOCOL = 8  # Raise it whenever ranks of the previous version could not connect to this one.

@@ -3,8 +3,8 @@
 import socket
 from contextlib import ExitStack
 
-from decent.ranks import keepalive
-from decent.ranks.keepalive import RANK_BYTES, Closed, Links, Received
+from decent.ranks.detection import keepalive
+from decent.ranks.detection.keepalive import RANK_BYTES, Closed, Links, Received
 
 
 def test_connection_without_the_ticket_does_not_pass_for_a_rank(monkeypatch):
