@@ -5,8 +5,8 @@ from pathlib import Path
 
 from config import load_config
 from scripts.common.hardware import assume_hardware, choose_rows, configured_method, plan_work, resolve_auto
-from scripts.common.loss_curve import Curve, find_speedup
 from scripts.common.runtime_model import predict
+from scripts.plotting.loss_curve import Curve, find_speedup
 from scripts.predict import parse_bandwidth
 
 LOSS_TOLERANCE = 0.01  # Another seed, or another CPU's rounding, moves a loss by up to this much.

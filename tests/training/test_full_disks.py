@@ -16,9 +16,9 @@ from config import load_config
 from decent.run.checkpoint import storage
 from decent.run.checkpoint.manager import Checkpoints
 from decent.run.weights.best_model import read_score
-from scripts.common.disk_costs import checkpoint_bytes
 from scripts.common.hardware import configured_method
 from scripts.common.runtime_model import Cluster
+from scripts.prediction.disk_costs import checkpoint_bytes
 from tests.support.checkpoints import SAVING, run_in, run_on_disks, steps_saved
 from tests.support.injection import arm, inject, replacing
 

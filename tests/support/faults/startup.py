@@ -18,7 +18,7 @@ import time
 
 from tests.support.injection import arm, replacing
 
-MODULE_OF_THE_COMMAND = "scripts.common.join_newcomer"  # `decent join` imports it after torch, and no worker does.
+MODULE_OF_THE_COMMAND = "scripts.joining.join_newcomer"  # `decent join` imports it after torch, and no worker does.
 MODULE_OF_TRAINING = "decent.run.start"
 
 DESKTOP_SEQUENCE_S = 0.02
@@ -236,7 +236,7 @@ def press_ctrl_c_during_a_write():
 def retry_memory_sooner():
     @before_import(MODULE_OF_THE_COMMAND)
     def patch():
-        from scripts.common import join_workers
+        from scripts.joining import join_workers
 
         join_workers.MEMORY_RETRY_S = 10
 

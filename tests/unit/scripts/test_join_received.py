@@ -11,8 +11,8 @@ from decent.join.notes import worker_environment
 from decent.join.status import Status
 from decent.ranks.launch import Notes
 from scripts import join
-from scripts.common import join_newcomer
-from scripts.common.join_settings import PRIVATE_KEYS, changed, settings_of_newcomer, to_config
+from scripts.joining import join_newcomer
+from scripts.joining.join_settings import PRIVATE_KEYS, changed, settings_of_newcomer, to_config
 from tests.support.hosted_run import RUN, STATUS
 
 

@@ -2,7 +2,7 @@
 
 import numpy as np
 
-from scripts.common.link_timing import Measurement
+from scripts.prediction.link_timing import Measurement
 from scripts.profile_cluster import find_odd
 
 

@@ -5,8 +5,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from scripts import predict
-from scripts.common.loss_curve import Speedup, find_speedup
 from scripts.lab.time_to_loss import describe_speedup, predict_step_s
+from scripts.plotting.loss_curve import Speedup, find_speedup
 from tests.support.launcher import ROOT
 
 pytestmark = pytest.mark.extended

@@ -1,4 +1,4 @@
-"""scripts/common/run_speedups.py: the sentence with which `plot` compares a run with DDP."""
+"""scripts/plotting/run_speedups.py: the sentence with which `plot` compares a run with DDP."""
 
 import json
 from math import nan
@@ -7,7 +7,7 @@ import pytest
 
 from scripts import plot
 from scripts.common.run_files import read_run
-from scripts.common.run_speedups import describe_speedups
+from scripts.plotting.run_speedups import describe_speedups
 from tests.support.checkpoints import run_in
 from tests.support.run_dirs import write_run
 

@@ -9,11 +9,11 @@ from collections import defaultdict
 from itertools import pairwise
 from statistics import fmean
 
-from scripts.common.loss_curve import Curve, Speedup, find_speedup
-from scripts.common.run_differences import list_evaluation_sizes
 from scripts.common.run_files import RunFiles, is_number, name_backend
-from scripts.common.run_seeds import group_seeds
-from scripts.common.run_table import find_caveat, name_directory, shorten_name
+from scripts.plotting.loss_curve import Curve, Speedup, find_speedup
+from scripts.plotting.run_differences import list_evaluation_sizes
+from scripts.plotting.run_seeds import group_seeds
+from scripts.plotting.run_table import find_caveat, name_directory, shorten_name
 
 _MAX_RISE = 0.25  # in nats. A run that ends further above its best loss has diverged.
 

@@ -15,8 +15,8 @@ from itertools import combinations
 from pathlib import Path
 from typing import Self
 
-from scripts.common.run_differences import list_evaluation_sizes, list_omitted_keys
 from scripts.common.run_files import RunFiles, find_nan_step
+from scripts.plotting.run_differences import list_evaluation_sizes, list_omitted_keys
 
 Seeds = list[RunFiles]  # the runs of one variant, which may be a single one
 Pattern = tuple[str | None, ...]  # the parts of a text, with None where it has its run's seed

@@ -22,7 +22,7 @@ from decent.join.workers import Program
 from decent.ranks.detection.liveness import LINK_S
 from decent.ranks.launch import Notes
 from decent.settings.config_file import Table
-from scripts.common import join_settings
+from scripts.joining import join_settings
 
 TRAIN_PY = Path(__file__).resolve().parents[2] / "train.py"
 RETRY_S: float = 2  # between two attempts to reach the first machine

@@ -41,8 +41,8 @@ from decent.ranks.networking.network import is_own_address
 from decent.run.saved_run import MODEL_KEYS, read_saved_run
 from decent.run.weights.best_model import read_score
 from decent.settings.config_file import Table
-from scripts.common import join_settings
-from scripts.common.join_workers import RETRY_S, count_workers, new_notes, rehearse, train, wait_for_memory
+from scripts.joining import join_settings
+from scripts.joining.join_workers import RETRY_S, count_workers, new_notes, rehearse, train, wait_for_memory
 
 
 class RunFinished(Exception):

@@ -7,7 +7,8 @@ from typing import NamedTuple
 
 from data.prefix import common_prefix
 from decent.settings.schema import ABSENT
-from scripts.common.run_differences import (
+from scripts.common.run_files import RunFiles, is_number
+from scripts.plotting.run_differences import (
     METHOD,
     Settings,
     format_setting,
@@ -16,8 +17,7 @@ from scripts.common.run_differences import (
     list_evaluation_sizes,
     select_shared,
 )
-from scripts.common.run_files import RunFiles, is_number
-from scripts.common.run_seeds import group_seeds, list_late
+from scripts.plotting.run_seeds import group_seeds, list_late
 
 Row = dict[str, str]
 

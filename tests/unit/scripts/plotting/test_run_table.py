@@ -1,4 +1,4 @@
-"""scripts/common/run_table.py: units, means over seeds, and which runs count as comparable."""
+"""scripts/plotting/run_table.py: units, means over seeds, and which runs count as comparable."""
 
 import json
 import shutil
@@ -9,7 +9,7 @@ import pytest
 
 from scripts import plot
 from scripts.common.run_files import read_run
-from scripts.common.run_table import find_caveat, make_table
+from scripts.plotting.run_table import find_caveat, make_table
 from tests.support.launcher import ROOT
 from tests.support.run_dirs import write_run
 

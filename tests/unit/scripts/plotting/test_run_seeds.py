@@ -1,4 +1,4 @@
-"""scripts/common/run_seeds.py and run_starts.py: which runs `plot` averages, as its table shows."""
+"""scripts/plotting/run_seeds.py and run_starts.py: which runs `plot` averages, as its table shows."""
 
 import re
 import shutil
@@ -10,7 +10,7 @@ import pytest
 
 from scripts import plot
 from scripts.common.run_files import read_run
-from scripts.common.run_table import make_table
+from scripts.plotting.run_table import make_table
 from tests.support.checkpoints import rewind, run_in
 from tests.support.run_dirs import write_run
 
