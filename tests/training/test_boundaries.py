@@ -9,9 +9,9 @@ import pytest
 import torch
 from transformers import AutoModelForCausalLM, AutoTokenizer, GenerationConfig, PreTrainedTokenizerFast
 
-from data.boundaries import Boundaries
 from data.loader import TokenDataset
 from data.prepare.documents import Part
+from data.tokenization.boundaries import Boundaries
 from data.tokenizer import encoding_of_model
 from data.vocabulary import put_in_front_, read_encoding
 from scripts import evaluate, export_hf, sample

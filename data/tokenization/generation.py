@@ -7,7 +7,7 @@ from typing import Any
 
 lazy from tokenizers import Tokenizer
 
-from data.boundaries import Boundaries
+from data.tokenization.boundaries import Boundaries
 
 GENERATION = "generation_config.json"
 

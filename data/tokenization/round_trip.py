@@ -5,7 +5,7 @@ import unicodedata
 from collections import Counter
 from itertools import pairwise
 
-from data.boundaries import Ids
+from data.tokenization.boundaries import Ids
 from data.tokenizer import MARKER
 from data.vocabulary import OwnEncoding
 

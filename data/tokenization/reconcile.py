@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from pydantic import BaseModel
 
-from data.boundaries import SAMPLE_TOKENS, Boundaries
 from data.folders import command_to_prepare
-from data.generation import Table
 from data.meta import END_OF_TEXT, SMALL_VOCAB
 from data.shards import TokenReader
+from data.tokenization.boundaries import SAMPLE_TOKENS, Boundaries
+from data.tokenization.generation import Table
 from data.vocabulary import OwnEncoding, read_encoding
 
 
