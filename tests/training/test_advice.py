@@ -249,6 +249,7 @@ def test_model_of_a_version_without_a_history_is_warned_of(train, corpus):
 
 
 SMALL_RUN = ("log.run_name=a", "model.vocab_size=50304", "train.global_batch_size=1", "train.n_steps=3")
+BY_POSITION = "--val-fraction=0.1"  # Unlike the default split, this one holds out other lines once a text has grown.
 
 
 @pytest.fixture
@@ -268,9 +269,9 @@ def prepare_entries(tmp_path):
 def test_another_split_of_the_same_input_is_refused_until_its_validation_text_is_fixed(
     train, launcher, tmp_path, prepare_entries
 ):
-    first = train(*SMALL_RUN, prepare_entries(200, "small"))
+    first = train(*SMALL_RUN, prepare_entries(200, "small", BY_POSITION))
     before = {name: (first.dir / name).read_bytes() for name in ("config.toml", "metrics.jsonl", "best_model.pth")}
-    keys = (f"log_dir={first.dir.parent}", *SMALL_RUN, prepare_entries(220, "large"), "train.n_steps=4")
+    keys = (f"log_dir={first.dir.parent}", *SMALL_RUN, prepare_entries(220, "large", BY_POSITION), "train.n_steps=4")
 
     for way in ((), ("log.run_name=b", f"checkpoint={first.dir}"), ("log.run_name=c", f"init_from={first.dir}")):
         refused = launcher.run(*keys, *way, "train.global_batch_size=2", n=2, code=2)
@@ -297,8 +298,9 @@ def accept_any_validation_text():
 
 
 def test_run_that_is_already_on_another_split_resumes(train, prepare_entries):
-    first = train(*SMALL_RUN, prepare_entries(200, "mine"))
-    leaking = first.repeat(prepare_entries(220, "mine"), "train.n_steps=4", first=inject(accept_any_validation_text))
+    first = train(*SMALL_RUN, prepare_entries(200, "mine", BY_POSITION))
+    grown = prepare_entries(220, "mine", BY_POSITION)
+    leaking = first.repeat(grown, "train.n_steps=4", first=inject(accept_any_validation_text))
     resumed = leaking.repeat("train.n_steps=5")
     assert resumed.steps[-1] == 5
     assert resumed.count(SEEN)
