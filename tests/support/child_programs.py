@@ -17,6 +17,7 @@ import time
 from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGUSR1, signal.SIGHUP, signal.SIGINT)
 
@@ -45,7 +46,15 @@ def start(call=LONG_CALLS["sleep"], *, handler=None, daemon=True):
     process = multiprocessing.Process(target=work, args=(writer, call, handler), daemon=daemon)
     process.start()
     reader.recv()
+
+    # Python runs its handler only after a sleep if the signal arrives just before that begins.
+    while call is LONG_CALLS["sleep"] and not is_asleep(process.pid):
+        time.sleep(0.001)
     return process
+
+
+def is_asleep(pid):
+    return "State:\tS" in Path(f"/proc/{pid}/status").read_text()
 
 
 def assert_ends(process, exit_code):
