@@ -97,7 +97,8 @@ def list_changes(starts: list[Start]) -> tuple[Change, ...]:
             continue
 
         changes += start.changes
-        old, new = previous.hardware.n_workers, start.hardware.n_workers
+        old = previous.hardware.n_workers
+        new = start.hardware.n_workers
         if old != new:
             changes.append(Change(start.step, WORKERS, old=str(old), new=str(new)))
     return tuple(changes)
