@@ -5,7 +5,7 @@ from pathlib import Path
 
 import numpy as np
 
-from data.corpus import open_tokens
+from data.corpus import open_split
 from data.meta import Meta
 from data.tokenizer import MARKER, Encoding, boundaries_of
 from data.vocabulary import EOS_TOKENS, OwnEncoding
@@ -21,7 +21,7 @@ _SPELLED_MISSING_VALUE = re.compile(r"^(?:nan|NaN|NaT|<NA>|None|null|NULL|N/A|\\
 
 def list_warnings(out: Path, encoding: Encoding) -> list[str]:
     """Return warnings about lost document boundaries and missing values in out/train.bin."""
-    tokens = open_tokens(out / "train.bin", 1)[:_SAMPLE_TOKENS]
+    tokens = open_split(out, "train", n_least=1)[:_SAMPLE_TOKENS]
     boundaries = boundaries_of(encoding)
     pieces = np.split(tokens, boundaries.find_starts(tokens))
     documents = [encoding.decode(boundaries.strip(piece)) for piece in pieces]

@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 
 from data import corpus, folders
-from data.corpus import describe_split, has_n_tokens, open_tokens
+from data.corpus import describe_split, has_n_tokens, open_split
 from data.loader import TokenDataset
 from data.meta import read_meta
 from data.tokenizer import gpt2_encoding
@@ -17,7 +17,7 @@ from data.vocabulary import OwnEncoding, keep_encoding
 from scripts.evaluate import read_tokens
 from tests.support.launcher import ROOT
 from tests.unit.data.commands import run_main
-from tests.unit.data.token_formats import FORMATS, plain, write_shards
+from tests.unit.data.token_formats import FORMATS, plain, read_ids, write_shards
 
 OLDER_META = Path(__file__).parents[2] / "files/b923e09/corpus/meta.json"
 FIELDS = json.loads(OLDER_META.read_text())
@@ -38,13 +38,10 @@ def test_advice_names_a_command_that_works_where_the_user_is(monkeypatch, tmp_pa
     assert folders.command_to_prepare("sotu") == "decent sotu"
 
 
-def test_tokens_are_little_endian_and_read_only(tmp_path):
+def test_tokens_are_little_endian(tmp_path):
     path = tmp_path / "train.bin"
     path.write_bytes(b"\1\0\0\1\xff\xff")
-    tokens = open_tokens(path, 3)
-    assert tokens.tolist() == [1, 256, 65535]
-    assert type(tokens) is np.ndarray
-    assert not tokens.flags.writeable
+    assert open_split(tmp_path, "train", n_least=3)[:].tolist() == [1, 256, 65535]
     assert [has_n_tokens(path, 3), has_n_tokens(path, 2), has_n_tokens(tmp_path / "val.bin", 0)] == [True, False, False]
 
 
@@ -65,7 +62,7 @@ def test_invalid_file_gets_a_helpful_error(tmp_path, monkeypatch, path, message)
     for name, n_bytes in (("empty.bin", 0), ("cut.bin", 7), ("short.bin", 8)):
         (tmp_path / name).write_bytes(bytes(n_bytes))
     with pytest.raises(ValueError, match=f"^{tmp_path / path}: {message}"):
-        open_tokens(tmp_path / path, 5)
+        open_split((tmp_path / path).parent, Path(path).stem, n_least=5)
 
 
 def test_missing_corpus_error_names_the_working_directory(tmp_path, monkeypatch):
@@ -76,9 +73,9 @@ def test_missing_corpus_error_names_the_working_directory(tmp_path, monkeypatch)
     monkeypatch.chdir(tmp_path)
     place = f"data/mine/train.bin: no such file in the working directory {tmp_path}; "
     with pytest.raises(ValueError, match=rf"^{place}did you mean data_dir={tmp_path}/repository/mine\?$"):
-        open_tokens("data/mine/train.bin", 1)
+        open_split(Path("data/mine"), "train", n_least=1)
     with pytest.raises(ValueError, match=f"^{place.replace('mine', 'other')}create it with `python ") as caught:
-        open_tokens("data/other/train.bin", 1)
+        open_split(Path("data/other"), "train", n_least=1)
     assert Path(str(caught.value).split("`")[1].split()[1]).is_file()  # the command works here
 
 
@@ -96,18 +93,18 @@ def test_llm_c_header_is_skipped(tmp_path):
     plain = TokenDataset(tmp_path, 8, seed=1).windows("val", 0, slice(5), 5)
     for split in ("train", "val"):
         add_header(tmp_path / f"{split}.bin")
-    assert open_tokens(tmp_path / "train.bin", 5).tolist() == ids.tolist()
+    assert read_ids(tmp_path / "train.bin").tolist() == ids.tolist()
     dataset = TokenDataset(tmp_path, 8, seed=1, vocab_size=50257)
     assert dataset.windows("val", 0, slice(5), 5).tolist() == plain.tolist()
     with pytest.raises(ValueError, match=r"contains 1000 tokens, but one sequence .* needs 1001"):
-        open_tokens(tmp_path / "train.bin", 1001)
+        open_split(tmp_path, "train", n_least=1001)
 
 
 def test_wide_token_ids_are_detected_after_a_header(tmp_path):
     np.arange(1000).astype("<i4").tofile(tmp_path / "a.bin")
     add_header(tmp_path / "a.bin", 20240801)
     with pytest.raises(ValueError, match=r"contains 32-bit token ids, .*np\.fromfile\(path, np\.int32, offset=1024\)"):
-        open_tokens(tmp_path / "a.bin", 5)
+        read_ids(tmp_path / "a.bin")
 
 
 @pytest.mark.parametrize("bits", [32, 64])
@@ -117,10 +114,10 @@ def test_wide_token_ids_are_detected(tmp_path, bits):
         ids[-1] = last
         ids.astype(f"<i{bits // 8}").tofile(tmp_path / "a.bin")
         with pytest.raises(ValueError, match=rf"a\.bin: contains {bits}-bit .*{advice}"):
-            open_tokens(tmp_path / "a.bin", 5)
+            read_ids(tmp_path / "a.bin")
     for tokens in (np.zeros(100), ids % 50257):
         tokens.astype("<u2").tofile(tmp_path / "a.bin")
-        assert open_tokens(tmp_path / "a.bin", 5).tolist() == tokens.tolist()
+        assert read_ids(tmp_path / "a.bin").tolist() == tokens.tolist()
 
 
 @pytest.mark.parametrize("bits", [32, 64])
@@ -132,12 +129,12 @@ def test_wide_file_is_refused_by_its_start_and_the_advice_cuts_no_later_id(tmp_p
     ids.tofile(path)
 
     with pytest.raises(ValueError, match="convert it with ") as refusal:  # It has not seen the last id.
-        open_tokens(path, 5)
+        read_ids(path)
     _, _, command = str(refusal.value).partition("convert it with ")
 
     if last_id == 65535:
         exec(command, {"np": np, "path": path})
-        assert open_tokens(path, 5).tolist() == ids.tolist()
+        assert read_ids(path).tolist() == ids.tolist()
     else:
         with pytest.raises(AssertionError):
             exec(command, {"np": np, "path": path})
@@ -253,7 +250,8 @@ def test_tokens_of_datatrove_are_named_by_every_command(tmp_path):
 
     for name in ("train_000001.bin", "val_000000.bin"):  # Follow the advice.
         (tmp_path / name).symlink_to(tokens)
-    assert TokenDataset(tmp_path, 8, seed=1).tokens["train"].tolist() == IDS.tolist()
+    assert TokenDataset(tmp_path, 8, seed=1).n_tokens["train"] == len(IDS)
+    assert open_split(tmp_path, "train", n_least=1)[:].tolist() == IDS.tolist()
 
 
 @pytest.mark.parametrize(

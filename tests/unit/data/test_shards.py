@@ -140,10 +140,6 @@ def test_preallocated_file_whose_download_has_stopped_gets_a_warning(tmp_path, f
     assert re.search(r"fineweb_train_000002\.\w+: ends in at least 8,192 zeros", warning)
 
 
-def test_tokens_of_a_single_file_are_an_array(concatenated):
-    assert TokenDataset(concatenated, 8, 42).tokens["val"].max() == 99
-
-
 @pytest.mark.parametrize(
     ("content", "message"),
     [

@@ -12,12 +12,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from safetensors.numpy import save
 
-from data.corpus import open_tokens
 from data.loader import TokenDataset
 from data.tokenizer import gpt2_encoding
 from scripts.evaluate import read_tokens
 from tests.unit.data.commands import run_main
-from tests.unit.data.token_formats import llm_c, npy, plain, write_shards
+from tests.unit.data.token_formats import llm_c, npy, plain, read_ids, write_shards
 
 IDS = np.random.default_rng(0).integers(0, 50257, 1000)
 
@@ -89,7 +88,7 @@ def test_every_reader_names_an_invalid_file(tmp_path, kind):
     readers = [
         (shard, lambda: TokenDataset(shard.parent, 8, 42)),
         (single, lambda: TokenDataset(tmp_path, 8, 42)),
-        (single, lambda: open_tokens(single, 1)),
+        (single, lambda: read_ids(single)),
         (shard, lambda: read_tokens(shard, "text", gpt2_encoding())),
     ]
     for path, read in readers:
@@ -101,13 +100,13 @@ def test_every_reader_names_an_invalid_file(tmp_path, kind):
 def test_npy_file_needs_its_header(tmp_path):
     (tmp_path / "a.npy").write_bytes(plain(IDS))
     with pytest.raises(ValueError, match=r"a\.npy: .* \.bin"):
-        open_tokens(tmp_path / "a.npy", 1)
+        read_ids(tmp_path / "a.npy")
 
 
 @pytest.mark.parametrize("content", [plain(IDS), llm_c(IDS), npy(IDS), npy(IDS, version=(2, 0))], ids=range(4))
 def test_the_contents_decide_the_format(tmp_path, content):
     (tmp_path / "train.bin").write_bytes(content)
-    assert open_tokens(tmp_path / "train.bin", 1).tolist() == IDS.tolist()
+    assert read_ids(tmp_path / "train.bin").tolist() == IDS.tolist()
 
 
 @given(st.integers(0, 2**32), st.sampled_from([2, 65, 256, 4096, 50257, 2**16]), st.integers(64, 3000))
@@ -116,7 +115,7 @@ def test_plain_tokens_of_any_vocabulary_are_accepted(tmp_path_factory, seed, voc
     ids[0] = 0x8B1F % vocab_size  # This GPT-2 token has the bytes with which gzip starts.
     path = tmp_path_factory.mktemp("plain") / "train.bin"
     path.write_bytes(plain(ids))
-    assert open_tokens(path, 1).tolist() == ids.tolist()
+    assert read_ids(path).tolist() == ids.tolist()
 
 
 @pytest.mark.parametrize("form", ["llm.c", "npy"])
@@ -136,7 +135,7 @@ def test_linking_is_not_advised_for_chunks_of_litdata(tmp_path):
 
 def test_characters_between_spaces_are_not_taken_for_wide_ids(tmp_path):
     (tmp_path / "a.bin").write_bytes(plain([[1, 2 + digit] for digit in IDS % 10]))
-    assert len(open_tokens(tmp_path / "a.bin", 1)) == 2000
+    assert len(read_ids(tmp_path / "a.bin")) == 2000
 
 
 def test_padded_sequences_are_not_taken_for_wide_ids(tmp_path):
@@ -144,4 +143,4 @@ def test_padded_sequences_are_not_taken_for_wide_ids(tmp_path):
         padded = np.zeros((15, 64), int)
         padded[:, :length] = IDS[: 15 * length].reshape(15, length)
         (tmp_path / "a.bin").write_bytes(plain([*IDS[:2], *padded.ravel()]))
-        assert len(open_tokens(tmp_path / "a.bin", 1)) == 962
+        assert len(read_ids(tmp_path / "a.bin")) == 962

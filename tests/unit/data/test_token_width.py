@@ -9,7 +9,7 @@ from tokenizers import Tokenizer, models
 from data.loader import TokenDataset, WindowDataset
 from data.vocabulary import read_encoding
 from scripts.evaluate import read_tokens
-from tests.unit.data.token_formats import npy, plain
+from tests.unit.data.token_formats import npy, plain, read_ids
 
 RANDOM = np.random.default_rng(0).integers(2**20, size=2000)
 
@@ -27,7 +27,7 @@ def assert_conversion_works(message, path, ids):
     exec(re.search(r"(ids = )?np\.fromfile.*tofile\(path\)", message)[0], {"np": np, "path": path})
 
     dataset = TokenDataset(path.parent, 8, 0)
-    assert dataset.tokens["val"].tolist() == ids.tolist()
+    assert read_ids(path).tolist() == ids.tolist()
     assert not dataset.warnings
 
 

@@ -1,8 +1,11 @@
-"""Write token ids in the formats of other projects."""
+"""Write token ids in the formats of other projects, and read them back."""
 
 import io
 
 import numpy as np
+
+from data.corpus import open_file
+from data.shards import TokenReader
 
 
 def plain(ids, dtype="<u2"):
@@ -32,3 +35,8 @@ def write_shards(folder, parts, form="llm.c", *, digits=6):
         split = "train" if number else "val"
         (folder / f"fineweb_{split}_{number:0{digits}d}{extension}").write_bytes(encode(ids))
     return folder
+
+
+def read_ids(path):
+    """Check a token file as a dataset does, and return all of its ids."""
+    return TokenReader([open_file(path)])[:]
