@@ -1,5 +1,7 @@
 """Batch size arithmetic, in sequences: global batch -> local batch of a worker -> micro-batches."""
 
+import math
+
 
 def local_batch_size(global_batch_size: int, world_size: int) -> int:
     """Return the batch size of each worker when the global batch is split equally."""
@@ -20,18 +22,9 @@ def choose_micro_batch_size(batch_size: int, limit: int | None) -> int:
     Equal micro-batches are preferred, because torch.compile builds kernels for every shape, unless that would double
     the number of gradient accumulation steps.
     """
-    min_accum_steps = _ceil_div(batch_size, limit or batch_size)
+    min_accum_steps = math.ceil(batch_size / (limit or batch_size))
 
     for accum_steps in range(min_accum_steps, 2 * min_accum_steps):
         if batch_size % accum_steps == 0:
             return batch_size // accum_steps
-    return _ceil_div(batch_size, min_accum_steps)
-
-
-def count_accumulation_steps(batch_size: int, micro_batch_size: int) -> int:
-    """Return the number of forward and backward passes that a local batch takes."""
-    return _ceil_div(batch_size, micro_batch_size)
-
-
-def _ceil_div(a: int, b: int) -> int:
-    return (a + b - 1) // b
+    return math.ceil(batch_size / min_accum_steps)
