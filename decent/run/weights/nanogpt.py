@@ -16,8 +16,9 @@ from typing import Any
 
 from torch import Tensor
 
+from decent.models.facts import GPT2Architecture
 from decent.models.positions import join_positions
-from decent.run.weights.architecture import require_gpt2
+from decent.run.weights.architecture import require_usable_weights
 
 _WEIGHTS_KEYS = ("model", "model_state_dict", "state_dict")
 _SETTINGS_KEYS = ("model_args", "config", "model_config", "args")
@@ -36,7 +37,8 @@ def read_checkpoint(saved: dict[str, Any], directory: Path) -> tuple[dict[str, A
 
     vocab_size, n_embd = weights["wte.weight"].shape
     settings = find_settings(saved, directory, n_embd)
-    require_gpt2(settings, weights)
+    GPT2Architecture.require_settings(settings)
+    require_usable_weights(settings, weights)
 
     sizes = {
         "n_layers": sum(name.endswith("c_attn.weight") for name in weights),
