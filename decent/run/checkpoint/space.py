@@ -48,12 +48,8 @@ def count_planned(cfg: Config, first_step: int) -> tuple[int, int]:
     return n_new, n_recent - len(recent)
 
 
-def warn_unless_room(folder: Path, cfg: Config, first_step: int, *, checkpoint_bytes: int, model_bytes: int) -> None:
-    """Warn if a disk cannot hold what the run is going to write to a directory of checkpoints, and beside it.
-
-    Args:
-        checkpoint_bytes: the size of the files that the ranks on this disk write for one checkpoint.
-    """
+def warn_unless_room(folder: Path, cfg: Config, first_step: int, sizes: Sizes) -> None:
+    """Warn if a disk cannot hold what the run is going to write to a directory of checkpoints, and beside it."""
     n_new, n_earlier = count_planned(cfg, first_step)
     if n_new == 0:
         return
@@ -61,12 +57,12 @@ def warn_unless_room(folder: Path, cfg: Config, first_step: int, *, checkpoint_b
     with suppress(OSError), reading.without_retries():  # The first write reports what is wrong with the directory.
         newest_first = retention.list_replaceable(folder, first_step, cfg.keeps_for_good)[::-1]
         freed_bytes = _file_bytes(file for path in newest_first[n_earlier:] for file in reading.list_directory(path))
-        needed_bytes = n_new * checkpoint_bytes - freed_bytes
+        needed_bytes = n_new * sizes.checkpoint_bytes - freed_bytes
 
         # A new best model is written beside the old one, also after the last checkpoint.
         best_path = folder.parent / best_model.FILE_NAME
-        best_bytes = 2 * model_bytes - _file_bytes([best_path])
-        contents = f"up to {n_new} new checkpoints of about {format_bytes(checkpoint_bytes)}"
+        best_bytes = 2 * sizes.model_bytes - _file_bytes([best_path])
+        contents = f"up to {n_new} new checkpoints of about {format_bytes(sizes.checkpoint_bytes)}"
         if _share_a_disk(folder, folder.parent):
             needed_bytes += best_bytes
             contents += f", and two copies of {best_path.name} while it is replaced"

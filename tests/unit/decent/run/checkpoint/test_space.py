@@ -49,7 +49,9 @@ def warnings_with(tmp_path, monkeypatch, logged):
         )
         logged.clear()
         cfg = config(100, checkpoint_interval=10, keep_checkpoints=2)
-        space.warn_unless_room(tmp_path / "checkpoint", cfg, first_step, checkpoint_bytes=100, model_bytes=10)
+        space.warn_unless_room(
+            tmp_path / "checkpoint", cfg, first_step, space.Sizes(checkpoint_bytes=100, model_bytes=10)
+        )
         return logged
 
     return check
