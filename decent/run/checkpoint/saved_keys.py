@@ -12,7 +12,7 @@ def select_misspelled(run_dir: Path, gone: Iterable[str]) -> list[str]:
     All checkpoints count, because config.toml may be older than the newest. If the version that wrote it did not list
     its keys, any may have existed.
     """
-    indexes = read_indexes(list_checkpoints(run_dir))
+    indexes = list(read_indexes(list_checkpoints(run_dir)))
     whole = [index for index in indexes if not index.about.get("left")]
     describing = whole or indexes  # An emergency checkpoint need not replace config.toml.
     if not describing or "keys" not in describing[-1].stored_about:
