@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from decent.run.hardware.batch_split import BatchSplit
 from decent.run.hardware.load_balance import divide
-from decent.run.weights.pretrained import open_model
+from decent.run.weights.pretrained import read_model
 from tests.support.checkpoints import rewind, run_in, saved_states
 from tests.support.faults.speed import slow_forward
 from tests.support.injection import inject
@@ -105,8 +105,8 @@ def test_evaluation_checkpoint_and_resume_all_use_the_weighted_mean(launcher, tm
     by_hand = {name: (7 * fast[name] + slow[name]) / 8 for name in fast}
     assert (fast["wte.weight"] - slow["wte.weight"]).abs().max() > 1e-2
 
-    _, read_weights = open_model(run.dir / "checkpoint")
-    torch.testing.assert_close(read_weights(), by_hand)
+    weights = read_model(run.dir / "checkpoint").read_weights()
+    torch.testing.assert_close(weights, by_hand)
     torch.testing.assert_close(dict(torch.load(run.dir / "best_model.pth", weights_only=True)["model"]), by_hand)
 
     # With other shares, the workers start from the mean, although their number is the same.

@@ -1,5 +1,6 @@
 """Finding a GPU's largest micro-batch size once, although its local batch size changes with the members."""
 
+from contextlib import suppress
 from functools import partial
 
 import torch
@@ -44,7 +45,7 @@ def find_lasting_limit(
         return size * 9 // 10  # One graph serves all sizes, so a trial costs little.
 
     size = 1
-    with micro_batch.SuppressFailedAllocation(), micro_batch.reserving(reserve_bytes, model, world.device):
+    with suppress(torch.OutOfMemoryError), micro_batch.reserving(reserve_bytes, model, world.device):
         first_size = min(batch_size, kept or _FIRST_DYNAMIC_SIZE)
         size = micro_batch.largest_that_fits(try_pass, first_size, shrink)
         if not kept or size < first_size:
