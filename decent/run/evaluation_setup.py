@@ -11,10 +11,8 @@ from decent.run.interfaces import Dataset, Split
 Setup = dict[str, Any]  # the dataset's identity, plus train_sequences and val_sequences
 
 
-def describe_setup(corpus: Mapping[str, str], dataset: Dataset | None, n_sequences: int, *, eval_full: bool) -> Setup:
+def describe_setup(corpus: Mapping[str, str], dataset: Dataset, n_sequences: int, *, eval_full: bool) -> Setup:
     """Return the setup of evaluations on n_sequences of each split. A split that has fewer is read in full."""
-    if dataset is None:
-        return dict(corpus)
     return {
         **corpus,
         "val_sequences": dataset.count_evaluation_sequences("val", None if eval_full else n_sequences),
