@@ -74,7 +74,7 @@ class LossScaleWatch:
 
         is_falling = scale < self._scale
         is_far_below_level = scale <= self._sound_scale / _COLLAPSE_RATIO
-        self._log.alarm.add_loss_scale(is_collapsing=is_falling or is_far_below_level)
+        self._log.alarm.scale_is_collapsing = is_falling or is_far_below_level
 
         n_skipped = round(math.log2(self._scale / scale)) if scale else n_steps  # Each skip halves the scale.
         if n_skipped < n_steps:

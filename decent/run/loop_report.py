@@ -30,15 +30,6 @@ class LoopReport:
         self.ends_by_ctrl_c = False
         self._cfg = cfg
 
-    def record_start(self, loop: StartedLoop) -> None:
-        self.loop = loop
-
-    def record_exit_code(self, exit_code: int) -> None:
-        self.exit_code = exit_code
-
-    def record_ctrl_c(self) -> None:
-        self.ends_by_ctrl_c = True
-
     def advise_on_gpu_memory(self) -> str:
         """Return what would help this rank if it is out of GPU memory."""
         micro_batch_size = self.loop.micro_batch_size if self.loop else self._cfg.train.micro_batch_size
