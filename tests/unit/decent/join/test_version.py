@@ -7,7 +7,8 @@ import subprocess
 import pytest
 
 from decent.join.version import explain_difference
-from decent.run.code_version import Version, find_version
+from decent.run.code_version import Version
+from tests.support.versions import find_version
 
 pytestmark = [pytest.mark.extended, pytest.mark.skipif(not shutil.which("git"), reason="needs git")]
 
