@@ -24,13 +24,13 @@ OVERVIEW = Overview(run_name="ours", state="training", step=1, machines=[])
 
 @pytest.fixture
 def first():
-    """Provide the port of a first machine, and the mock that records the calls of its callbacks."""
+    """Provide the port of a first machine, and the mock that records the calls of its host."""
     host = Mock()
     host.describe.return_value = host.receive.return_value = STATUS
     host.survey.return_value = OVERVIEW
 
     port = free_port()
-    with receiving(ADDRESS, port, host.describe, host.receive, key=KEY, refuse=host.refuse, survey=host.survey):
+    with receiving(ADDRESS, port, host, key=KEY):
         yield SimpleNamespace(port=port, host=host)
 
 
