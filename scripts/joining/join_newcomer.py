@@ -182,7 +182,7 @@ def _check_once_memory_allows(
     visitor.stage = "checking"
     while True:
         try:
-            return check_by_rehearsal(args, status, settings, visitor.n_workers, visitor)
+            return check_by_rehearsal(args, status, settings, visitor=visitor)
         except LacksMemory:
             if not may_wait:
                 raise
@@ -199,7 +199,7 @@ def _wait_in_lobby_for_memory(args: argparse.Namespace, settings: Table, run: Ru
     return wait_for_memory(settings, run, visitor.n_workers, report=report)
 
 
-def wait_for_run(args: argparse.Namespace, visitor: Visitor | None = None, *, log_dir: Path | None = None) -> Visit:
+def wait_for_run(args: argparse.Namespace, visitor: Visitor, *, log_dir: Path) -> Visit:
     """Ask the first machine until it describes its run, and say what is in the way meanwhile.
 
     Args:
@@ -207,7 +207,7 @@ def wait_for_run(args: argparse.Namespace, visitor: Visitor | None = None, *, lo
         log_dir: may hold an earlier state of the run, which is described while the first machine cannot be reached.
     """
     last_topic = ""
-    last_run = find_last_run(log_dir) if log_dir else None
+    last_run = find_last_run(log_dir)
     while True:
         require_other_machine(args)
         is_blocked = False
@@ -228,17 +228,15 @@ def wait_for_run(args: argparse.Namespace, visitor: Visitor | None = None, *, lo
             else:
                 is_blocked = True  # unless all machines can be reached
                 _require_routes(args, reply)
-                if visitor:
-                    visitor.obstacle = ""
+                visitor.obstacle = ""
                 return reply
         except RunFinished:
             obstacle = "the run has finished, and sends its model here if the first machine repeats its command"
         except PeerError as error:
             obstacle = str(error)
 
-        if visitor:
-            visitor.stage = "blocked" if is_blocked else "checking"
-            visitor.obstacle = f'it says "{obstacle}"' if is_blocked else ""
+        visitor.stage = "blocked" if is_blocked else "checking"
+        visitor.obstacle = f'it says "{obstacle}"' if is_blocked else ""
 
         topic = exclusion.cause if exclusion else obstacle  # The remaining time alone is worth no new line.
         if topic != last_topic:
@@ -255,7 +253,7 @@ def require_other_machine(args: argparse.Namespace) -> None:
         raise IsFirstMachine
 
 
-def visit_run(args: argparse.Namespace, visitor: Visitor | None = None) -> Visit:
+def visit_run(args: argparse.Namespace, visitor: Visitor) -> Visit:
     reply = visit(args.address, args.port, visitor, key=args.key)
     if reply.status.state == "finished":
         raise RunFinished
@@ -328,9 +326,7 @@ def _require_usable_directory(cfg: Config, status: Status, *, command: str, is_o
         raise ValueError(adoption.explain(obstacle, saved, hosted, run_dir=run_dir, command=command))
 
 
-def check_by_rehearsal(
-    args: argparse.Namespace, status: Status, settings: Table, n_workers: int, visitor: Visitor | None = None
-) -> None:
+def check_by_rehearsal(args: argparse.Namespace, status: Status, settings: Table, *, visitor: Visitor) -> None:
     """Raise a ValueError unless train.py starts on this machine, with the run's software and dataset."""
     run = read_run(status)
     cfg = join_settings.to_config(settings)
@@ -343,7 +339,7 @@ def check_by_rehearsal(
             visit_run(args, visitor)
 
     try:
-        local = rehearse(settings, run, n_workers, meanwhile=keep_visiting)
+        local = rehearse(settings, run, visitor.n_workers, meanwhile=keep_visiting)
     except ValueError as error:
         # The usual advice is to prepare a dataset, but only this machine's copy of the run's one will do.
         lacks_dataset = not any(Path(cfg.data_dir).glob("*.bin"))

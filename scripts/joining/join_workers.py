@@ -1,7 +1,6 @@
 """The workers of one machine under `decent join`: how many there are, their rehearsal, and their training."""
 
 import argparse
-import tempfile
 import time
 from collections.abc import Callable, Generator
 from contextlib import contextmanager
@@ -112,6 +111,6 @@ def wait_for_memory(settings: Table, run: RunFacts, n_workers: int, *, report: C
 
 
 @contextmanager
-def new_notes(log_dir: Path | None = None) -> Generator[Notes]:
-    with admission.scratch_directory(log_dir or Path(tempfile.gettempdir())) as directory:
+def new_notes(log_dir: Path) -> Generator[Notes]:
+    with admission.scratch_directory(log_dir) as directory:
         yield Notes(directory)
