@@ -50,12 +50,8 @@ class Listener(NamedTuple):
     port: int
 
 
-def own_address(host: str) -> str:
-    """Return this machine's IPv4 address on its route to a host. Nothing is sent."""
-    return _source_address(socket.AF_INET, host)
-
-
-def _source_address(family: socket.AddressFamily, host: str) -> str:
+def own_address(host: str, family: socket.AddressFamily = socket.AF_INET) -> str:
+    """Return this machine's address on its route to a host, by default for IPv4. Nothing is sent."""
     with socket.socket(family, socket.SOCK_DGRAM) as probe:
         probe.connect((host, 9))
         return probe.getsockname()[0]
@@ -124,7 +120,7 @@ def listening_address() -> str:
 
     if interface:  # It has only IPv6 addresses.
         with suppress(OSError, KeyError):
-            return _source_address(socket.AF_INET6, os.environ["MASTER_ADDR"])
+            return own_address(os.environ["MASTER_ADDR"], socket.AF_INET6)
 
     with suppress(OSError):
         for family, _, _, _, address in socket.getaddrinfo(socket.gethostname(), 0, type=socket.SOCK_STREAM):
