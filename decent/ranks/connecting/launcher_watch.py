@@ -17,39 +17,33 @@ from decent.ranks.waiting import start_daemon
 CHECK_INTERVAL_S = 0.5
 
 
-class _Launcher(NamedTuple):
+class LauncherProcess(NamedTuple):
     pid: int | None = None  # None if it is unknown or dead
     is_dead: bool = False
-
-
-class LauncherWatch:
-    """Finds this worker's launcher. It watches nothing under `decent join`, or if it cannot identify a launcher."""
-
-    def __init__(self) -> None:
-        self._launcher = _find_launcher()
 
     def call_at_death(self, callback: Callable[[], object]) -> None:
         """Call a function from a background thread once the launcher is gone."""
 
         def watch() -> None:
-            while self._launcher.pid in _list_ancestors():
+            while self.pid in _list_ancestors():
                 time.sleep(CHECK_INTERVAL_S)
             callback()
 
-        if self._launcher.pid is not None or self._launcher.is_dead:
+        if self.pid is not None or self.is_dead:
             start_daemon(watch, name="launcher watch")
 
 
-def _find_launcher() -> _Launcher:
+def find_launcher() -> LauncherProcess:
+    """Return this worker's launcher. The result watches nothing under `decent join`, or if none can be identified."""
     # Job scripts may set TORCHELASTIC_RUN_ID by hand, without any launcher. torch's agent always sets both variables.
     has_agent = is_started_by_agent() and "TORCHELASTIC_USE_AGENT_STORE" in os.environ
     if not has_agent or is_started_by_join():
-        return _Launcher()
+        return LauncherProcess()
 
     if not Path("/proc/self/stat").exists():  # On macOS, only the parent is known.
-        return _Launcher(os.getppid())
+        return LauncherProcess(os.getppid())
     if Path("/proc/self").resolve().name != str(os.getpid()):  # /proc belongs to another PID namespace.
-        return _Launcher()
+        return LauncherProcess()
 
     # A wrapper has inherited the worker's environment, and the launcher has not.
     worker_pid = os.getpid()
@@ -57,10 +51,10 @@ def _find_launcher() -> _Launcher:
         if _has_workers_environment(pid):
             worker_pid = pid
         elif b"libtorch" in _read_process_file(pid, "maps"):
-            return _Launcher(pid)
+            return LauncherProcess(pid)
         else:  # The launcher may have died while this worker was importing torch.
-            return _Launcher(is_dead=_adopts_orphans(pid) and os.getsid(0) == worker_pid)
-    return _Launcher()
+            return LauncherProcess(is_dead=_adopts_orphans(pid) and os.getsid(0) == worker_pid)
+    return LauncherProcess()
 
 
 def _list_ancestors() -> list[int]:
