@@ -14,7 +14,6 @@ from torch import nn
 
 from decent import DecentDP, World
 from decent.codecs.base import Cast, Staged
-from decent.codecs.reference import mix_moments_
 from decent.gossip import exchange
 from decent.gossip.autotune import CodecChooser
 from decent.simulate import simulate
@@ -25,6 +24,7 @@ from decent.transport.link_speed import Follower
 from decent.transport.tuner import Tuner
 from optim.muon import Muon
 from tests.multirank.workers import bytes_received, in_workers, run_workers
+from tests.support.dense_codecs import mix_moments_
 from tests.support.graphs import directed_graph, draw_matrix, matrix_of, mixed_period, random_groups, shift, static_ring
 from tests.support.replicas import train
 

@@ -6,8 +6,8 @@ from torch import nn
 
 from config import OptimConfig
 from decent import build_topology
-from decent.codecs.reference import mix_moments_
 from optim import AccumAdamW, Muon, build_optimizer
+from tests.support.dense_codecs import mix_moments_
 
 pytestmark = pytest.mark.extended
 

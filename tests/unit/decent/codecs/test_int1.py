@@ -11,6 +11,7 @@ from decent.codecs.int1 import Signs, as_reference
 from decent.codecs.reference import SignRounding
 from decent.replica.flat import find_padding
 from decent.topology import BLOCK, SIGN_GROUP, make_symmetric
+from tests.support.dense_codecs import BisectingSignRounding
 
 SEEDS = st.integers(0, 2**32)
 SCALES = st.sampled_from([0, 1e-30, 1e-6, 1, 1e6])
@@ -62,7 +63,8 @@ def test_workers_reach_their_weighted_mean_in_any_order_of_rounds(seed, name, sh
     x = random_values(seed, n, SIGN_GROUP, dtype=torch.float64)
     mean = weights @ x
 
-    rounding = SignRounding(topology, torch.zeros_like(x), bisects=bisects)
+    rounding_class = BisectingSignRounding if bisects else SignRounding
+    rounding = rounding_class(topology, torch.zeros_like(x))
     for round_ in torch.randint(topology.period, (600,), generator=torch.Generator().manual_seed(seed)).tolist():
         x = rounding.average(x, slice(None), round_)
 
