@@ -227,7 +227,7 @@ class DiLoCo(Replica):
 
         exchange = FragmentExchange(self._device, self.island_size, self._timeout_s)
         exchange.weigh(self.weights)
-        self._open_connections(exchange.connect)
+        self._averager.open_connections(exchange.connect)
         return StreamingMean(
             exchange,
             self._outer,
@@ -249,7 +249,7 @@ class DiLoCo(Replica):
     def _global_buffers(self) -> list[Tensor]:
         return self._outer.z
 
-    def _pause_ended(self) -> None:
+    def exclude_pause(self) -> None:
         self._mean.exclude_pause()
 
     def _buffers_changed(self) -> None:
