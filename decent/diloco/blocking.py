@@ -24,7 +24,7 @@ class BlockingMean(MeanChange):
     """Averages with an all-reduce, or in int8. Creating it is a collective."""
 
     def __init__(self, outer: OuterState, averager: Averager, args: Arguments, *, traffic: Traffic) -> None:
-        self.every = args.every
+        self._every = args.every
         self._outer = outer
         self._averager = averager
         self._sends_int8 = args.int8
@@ -39,7 +39,7 @@ class BlockingMean(MeanChange):
 
     @torch.no_grad()
     def start(self, step: int) -> list[Change]:
-        if step % self.every != 0:
+        if step % self._every != 0:
             return []
 
         changes = [z - x_i for z, x_i in zip(self._outer.z, self._outer.x, strict=True)]

@@ -6,7 +6,6 @@ from typing import NamedTuple, Protocol
 from torch import Tensor
 
 from decent.backend import InFlight
-from decent.diloco.arguments import DEFAULT_EVERY
 from decent.diloco.rates import OuterRates
 from decent.transport.background import Instant
 
@@ -25,8 +24,6 @@ class MeanChange(Protocol):
 
     The methods that have a default here matter only to a mean that is computed in the background.
     """
-
-    every: int = DEFAULT_EVERY  # the steps between two blocking means
 
     def default_rates(self, step: int) -> OuterRates:
         """Return the outer rates that suit the changes after this step."""

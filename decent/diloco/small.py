@@ -31,9 +31,6 @@ class SmallValues:
         self._on_host = np.concatenate([np.arange(start, stop, dtype=np.int64) for start, stop in [(0, 0), *ranges]])
         self._on_device = torch.from_numpy(self._on_host).to(device, non_blocking=device.type == "cuda")
 
-    def __len__(self) -> int:
-        return len(self._on_host)
-
     def count_within(self, span: slice) -> int:
         first, stop = np.searchsorted(self._on_host, [span.start, span.stop])
         return int(stop - first)

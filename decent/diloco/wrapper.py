@@ -167,17 +167,9 @@ class DiLoCo(Replica):
         return self._mean.fragments
 
     @property
-    def exempt_small(self) -> bool:
-        return self._args.exempt_small
-
-    @property
     def every(self) -> int:
-        """The number of steps between two outer steps of blocking DiLoCo. It may be changed between two steps."""
-        return self._mean.every
-
-    @every.setter
-    def every(self, every: int) -> None:
-        self._mean.every = every
+        """The number of steps between two outer steps of blocking DiLoCo."""
+        return self._args.every
 
     def wait(self) -> None:
         """Wait for the fragment in flight, if there is one. Its result stays valid for the next mix()."""
