@@ -48,21 +48,15 @@ class OuterState:
     @torch.no_grad()
     def follow_layout(self) -> list[Tensor]:
         """Make new buffers in the parameters' layout, with the same state. Return the z of parameters that had none."""
-        x = self._layout.buffers
-        z = [x_i.to(self._dtype_for(x_i), copy=True) for x_i in x]
-        return self._use(x, z, v=[torch.zeros_like(buffer) for buffer in z])
-
-    def _use(self, x: list[Tensor], z: list[Tensor], v: list[Tensor]) -> list[Tensor]:
-        """Adopt these buffers, and move the state into them. The result is that of follow_layout()."""
-        self.x = x
-        self.z = z
-        self.v = v
+        self.x = self._layout.buffers
+        self.z = [x_i.to(self._dtype_for(x_i), copy=True) for x_i in self.x]
+        self.v = [torch.zeros_like(z) for z in self.z]
         self.errors = [torch.zeros_like(z) for z in self.z] if self._streaming else []
         self._padding = [find_padding(x_i, self._layout) for x_i in self.x]
 
         spans_by_buffer = [find_spans(x_i, self._layout) for x_i in self.x]
         self.sizes = [max((span.stop for span in spans.values()), default=0) for spans in spans_by_buffer]
-        self.small = [SmallValues(spans if self._exempt_small else {}, x[0].device) for spans in spans_by_buffer]
+        self.small = [SmallValues(spans if self._exempt_small else {}, self.x[0].device) for spans in spans_by_buffer]
 
         old = self.by_parameter
         state = [self.z, self.v, self.errors] if self._streaming else [self.z, self.v]

@@ -30,7 +30,7 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from decent.codecs.facts import INT2_BYTES, INT2_GROUP
-from decent.diloco.small import SmallValues
+from decent.diloco.state import OuterState
 from decent.diloco.streaming.int2 import TwoBits
 from decent.diloco.streaming.message import Message, as_groups, as_values, count_exact_rows
 from decent.diloco.streaming.plan import Chunk, split_fragment
@@ -122,27 +122,14 @@ class FragmentExchange(OverlappedExchange):
         self._handshake_timer = Thread()
         close_at_end(self._close)
 
-    def lay_out(
-        self,
-        buffers: list[Tensor],
-        global_parameters: list[Tensor],
-        sizes: Sequence[int],
-        *,
-        errors: list[Tensor] | None = None,
-        small: Sequence[SmallValues] = (),
-    ) -> None:
-        """Use these flat buffers of x_i, z and e_i from now on, with E = 0.
-
-        Args:
-            sizes: the buffers' lengths without the padding.
-            small: for each buffer, the values that are sent exactly.
-        """
-        self._small = small if self.n_workers > 1 else ()  # A single worker quantizes nothing anyway.
-        self.buffers = buffers
-        self._global_parameters = global_parameters
-        self._sizes = sizes
-        self.errors = errors or [torch.zeros_like(z) for z in global_parameters]  # e_i
-        self.owner_errors = [z.new_zeros(len(z) // self._world_size) for z in global_parameters]  # E
+    def lay_out(self, outer: OuterState) -> None:
+        """Use the outer state's current buffers of x_i, z and e_i from now on, with E = 0."""
+        self._small = outer.small if self.n_workers > 1 else ()  # A single worker quantizes nothing anyway.
+        self.buffers = outer.x
+        self._global_parameters = outer.z
+        self._sizes = outer.sizes
+        self.errors = outer.errors  # e_i
+        self.owner_errors = [z.new_zeros(len(z) // self._world_size) for z in outer.z]  # E
 
     def weigh(self, weights: Sequence[float]) -> None:
         """Set how much each rank counts in the mean."""

@@ -88,8 +88,7 @@ class StreamingMean(MeanChange):
         self.exchange.weigh(weights)
 
     def follow_layout(self) -> None:
-        outer = self._outer
-        self.exchange.lay_out(outer.x, outer.z, outer.sizes, errors=outer.errors, small=outer.small)
+        self.exchange.lay_out(self._outer)
 
     def exclude_pause(self) -> None:
         self.tuner.exclude_pause()
