@@ -20,7 +20,6 @@ The error buffers e_i and E change only in finish(). Until then the exchange can
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -34,7 +33,7 @@ from decent.diloco.state import OuterState
 from decent.diloco.streaming.int2 import TwoBits
 from decent.diloco.streaming.message import Message, as_groups, as_values, count_exact_rows
 from decent.diloco.streaming.plan import Chunk, split_fragment
-from decent.ranks.groups import CLOSED, close_at_end, transport_device
+from decent.ranks.groups import CLOSED, transport_device
 from decent.ranks.world import World
 from decent.topology import build_topology
 from decent.transport.background import Instant, Thread
@@ -120,7 +119,6 @@ class FragmentExchange(OverlappedExchange):
 
         super().__init__(choose_background(device, timeout_s), Channel(None, self._via, timeout_s))
         self._handshake_timer = Thread()
-        close_at_end(self._close)
 
     def lay_out(self, outer: OuterState) -> None:
         """Use the outer state's current buffers of x_i, z and e_i from now on, with E = 0."""
@@ -217,12 +215,6 @@ class FragmentExchange(OverlappedExchange):
             function()
         else:
             self._background.run(function)
-
-    def _close(self) -> None:
-        """Release the process group once the exchange in flight has ended. Its result stays available."""
-        with suppress(Exception):  # Either mix() has raised it already, or nobody needs the result.
-            self.wait()
-        self._channel.close()
 
     # Everything below runs in the background.
 
