@@ -8,7 +8,7 @@ Every rank owns a shard of the fragment, and averages it for all:
 Both go directly to each peer, so the data crosses the network twice, however many ranks there are. A ring would cross
 it once per rank. The fragment is sent in chunks: the first are averaged while the last are still being sent.
 
-Small tensors (outer/small.py) take the same two trips in the same messages, but without Q and so without errors.
+Small tensors (diloco/small.py) take the same two trips in the same messages, but without Q and so without errors.
 
 The k ranks of an island hold the same parameters. Rank l of it sends only every k-th group, and only to rank l of the
 other islands, so an island's link carries what a single worker's would. It then passes its part of d on to its island.
@@ -35,7 +35,7 @@ from decent.diloco.streaming.message import Message, as_groups, as_values, count
 from decent.diloco.streaming.plan import Chunk, split_fragment
 from decent.ranks.groups import CLOSED, transport_device
 from decent.ranks.world import World
-from decent.topology import build_topology
+from decent.topology import build_topology, consecutive_ranks
 from decent.transport.background import Instant, Thread
 from decent.transport.channel import Channel, Handshake, Swap
 from decent.transport.host_memory import choose_background, download
@@ -102,8 +102,7 @@ class FragmentExchange(OverlappedExchange):
         self._world_size = dist.get_world_size()
         self.island_size = island_size
 
-        first_of_island = self._rank - self._rank % island_size
-        self._island = range(first_of_island, first_of_island + island_size)
+        self._island = consecutive_ranks(self._rank, island_size)
         self._counterparts = range(self._rank % island_size, self._world_size, island_size)  # one in each island
         self._codec = TwoBits(device) if len(self._counterparts) > 1 else _Unquantized()
 
