@@ -167,17 +167,9 @@ class DiLoCo(Replica):
         return self._mean.fragments
 
     @property
-    def exempt_small(self) -> bool:
-        return self._args.exempt_small
-
-    @property
     def every(self) -> int:
-        """The number of steps between two outer steps of blocking DiLoCo. It may be changed between two steps."""
-        return self._mean.every
-
-    @every.setter
-    def every(self, every: int) -> None:
-        self._mean.every = every
+        """The number of steps between two outer steps of blocking DiLoCo."""
+        return self._args.every
 
     def wait(self) -> None:
         """Wait for the fragment in flight, if there is one. Its result stays valid for the next mix()."""
@@ -227,7 +219,7 @@ class DiLoCo(Replica):
 
         exchange = FragmentExchange(self._device, self.island_size, self._timeout_s)
         exchange.weigh(self.weights)
-        self._open_connections(exchange.connect)
+        self._averager.open_connections(exchange.connect)
         return StreamingMean(
             exchange,
             self._outer,
@@ -249,7 +241,7 @@ class DiLoCo(Replica):
     def _global_buffers(self) -> list[Tensor]:
         return self._outer.z
 
-    def _pause_ended(self) -> None:
+    def exclude_pause(self) -> None:
         self._mean.exclude_pause()
 
     def _buffers_changed(self) -> None:

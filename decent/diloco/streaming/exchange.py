@@ -8,7 +8,7 @@ Every rank owns a shard of the fragment, and averages it for all:
 Both go directly to each peer, so the data crosses the network twice, however many ranks there are. A ring would cross
 it once per rank. The fragment is sent in chunks: the first are averaged while the last are still being sent.
 
-Small tensors (outer/small.py) take the same two trips in the same messages, but without Q and so without errors.
+Small tensors (diloco/small.py) take the same two trips in the same messages, but without Q and so without errors.
 
 The k ranks of an island hold the same parameters. Rank l of it sends only every k-th group, and only to rank l of the
 other islands, so an island's link carries what a single worker's would. It then passes its part of d on to its island.
@@ -20,7 +20,6 @@ The error buffers e_i and E change only in finish(). Until then the exchange can
 """
 
 from collections.abc import Callable, Sequence
-from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
@@ -30,13 +29,13 @@ from torch import Tensor
 from torch.profiler import record_function
 
 from decent.codecs.facts import INT2_BYTES, INT2_GROUP
-from decent.diloco.small import SmallValues
+from decent.diloco.state import OuterState
 from decent.diloco.streaming.int2 import TwoBits
 from decent.diloco.streaming.message import Message, as_groups, as_values, count_exact_rows
 from decent.diloco.streaming.plan import Chunk, split_fragment
-from decent.ranks.groups import CLOSED, close_at_end, transport_device
+from decent.ranks.groups import CLOSED, transport_device
 from decent.ranks.world import World
-from decent.topology import build_topology
+from decent.topology import build_topology, consecutive_ranks
 from decent.transport.background import Instant, Thread
 from decent.transport.channel import Channel, Handshake, Swap
 from decent.transport.host_memory import choose_background, download
@@ -103,8 +102,7 @@ class FragmentExchange(OverlappedExchange):
         self._world_size = dist.get_world_size()
         self.island_size = island_size
 
-        first_of_island = self._rank - self._rank % island_size
-        self._island = range(first_of_island, first_of_island + island_size)
+        self._island = consecutive_ranks(self._rank, island_size)
         self._counterparts = range(self._rank % island_size, self._world_size, island_size)  # one in each island
         self._codec = TwoBits(device) if len(self._counterparts) > 1 else _Unquantized()
 
@@ -120,29 +118,15 @@ class FragmentExchange(OverlappedExchange):
 
         super().__init__(choose_background(device, timeout_s), Channel(None, self._via, timeout_s))
         self._handshake_timer = Thread()
-        close_at_end(self._close)
 
-    def lay_out(
-        self,
-        buffers: list[Tensor],
-        global_parameters: list[Tensor],
-        sizes: Sequence[int],
-        *,
-        errors: list[Tensor] | None = None,
-        small: Sequence[SmallValues] = (),
-    ) -> None:
-        """Use these flat buffers of x_i, z and e_i from now on, with E = 0.
-
-        Args:
-            sizes: the buffers' lengths without the padding.
-            small: for each buffer, the values that are sent exactly.
-        """
-        self._small = small if self.n_workers > 1 else ()  # A single worker quantizes nothing anyway.
-        self.buffers = buffers
-        self._global_parameters = global_parameters
-        self._sizes = sizes
-        self.errors = errors or [torch.zeros_like(z) for z in global_parameters]  # e_i
-        self.owner_errors = [z.new_zeros(len(z) // self._world_size) for z in global_parameters]  # E
+    def lay_out(self, outer: OuterState) -> None:
+        """Use the outer state's current buffers of x_i, z and e_i from now on, with E = 0."""
+        self._small = outer.small if self.n_workers > 1 else ()  # A single worker quantizes nothing anyway.
+        self.buffers = outer.x
+        self._global_parameters = outer.z
+        self._sizes = outer.sizes
+        self.errors = outer.errors  # e_i
+        self.owner_errors = [z.new_zeros(len(z) // self._world_size) for z in outer.z]  # E
 
     def weigh(self, weights: Sequence[float]) -> None:
         """Set how much each rank counts in the mean."""
@@ -230,12 +214,6 @@ class FragmentExchange(OverlappedExchange):
             function()
         else:
             self._background.run(function)
-
-    def _close(self) -> None:
-        """Release the process group once the exchange in flight has ended. Its result stays available."""
-        with suppress(Exception):  # Either mix() has raised it already, or nobody needs the result.
-            self.wait()
-        self._channel.close()
 
     # Everything below runs in the background.
 
