@@ -30,6 +30,26 @@ MODEL = "model.n_embd=32 model.vocab_size=8192"  # 0.3M parameters
 OUTAGE_S = 120 if IS_LONG else 45
 N_STEPS = 1500 if IS_LONG else 1000  # The run must outlast the outage. It hurries through the steps that are left then.
 
+# A home network behind a node, which acts as its router. All homes use the same private addresses, as real ones do.
+BUILD_HOME = """\
+set -e
+ip netns add {home}
+ip -n {router} link add lan type veth peer name eth0 netns {home}
+ip -n {router} addr add 192.168.1.1/24 dev lan
+ip -n {router} link set lan up
+ip -n {home} addr add 192.168.1.2/24 dev eth0
+ip -n {home} link set lo up
+ip -n {home} link set eth0 up
+ip -n {home} route add default via 192.168.1.1
+ip netns exec {home} sysctl -qw net.ipv4.tcp_congestion_control=reno
+ip netns exec {router} sysctl -qw net.ipv4.ip_forward=1
+ip netns exec {router} nft 'table ip nat {{
+    chain outgoing {{ type nat hook postrouting priority srcnat; oifname eth0 masquerade; }}
+    chain incoming {{ type nat hook prerouting priority dstnat; {port_forwarding} }}
+}}'
+"""
+FORWARD_UDP_PORT = "iifname eth0 udp dport {port} dnat to 192.168.1.2;"
+
 # Each machine gets its own WireGuard files. The test runs as root, and the packages are installed.
 OWN_SYSTEM = """
 set -e
@@ -55,10 +75,18 @@ def docs_command(page, pattern):
     return command
 
 
+def add_home(lab, router, *, forwarded_udp_port):
+    """Put a new machine behind a node, which translates its address (NAT), and return its name."""
+    home = router.replace("node", "home")
+    port_forwarding = FORWARD_UDP_PORT.format(port=forwarded_udp_port) if forwarded_udp_port else ""
+    lab.run("sh", "-c", BUILD_HOME.format(home=home, router=router, port_forwarding=port_forwarding))
+    return home
+
+
 def build_homes(lab, launcher, tmp_path):
     machines = []
     for number, router in enumerate(lab.nodes):
-        home = lab.add_home(router, forwarded_udp_port=51820 if number == 0 else None)
+        home = add_home(lab, router, forwarded_udp_port=51820 if number == 0 else None)
         machines.append(Machine(launcher, tmp_path / home, partial(lab.command, node=home, cwd=tmp_path / home)))
     return machines
 
