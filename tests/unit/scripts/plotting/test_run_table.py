@@ -11,6 +11,7 @@ from scripts import plot
 from scripts.common.run_files import read_run
 from scripts.plotting.run_table import find_caveat, make_table
 from tests.support.launcher import ROOT
+from tests.support.plot_labels import label_runs
 from tests.support.run_dirs import write_run
 
 pytestmark = pytest.mark.extended
@@ -150,7 +151,7 @@ def test_legend_tells_every_run_of_a_grid_by_its_settings(tmp_path):
         for i, (seed, lr, depth) in enumerate(grid)
     ]
     labels = [f"{i}, seed={seed}, lr={lr}, n_layers={depth}" for i, (seed, lr, depth) in enumerate(grid)]
-    assert plot.label_runs(runs, each=True) == labels
+    assert label_runs(runs, each=True) == labels
 
 
 def test_legend_names_the_workers_beside_other_settings(tmp_path):
@@ -158,7 +159,7 @@ def test_legend_names_the_workers_beside_other_settings(tmp_path):
         make_run(tmp_path / name, f"train.global_batch_size={8 * n}", f"train.lr_schedule.lr={n}", recorded=f"{n} a b")
         for name, n in (("small", 1), ("large", 2))
     ]
-    assert plot.label_runs(runs)[1] == "large, global_batch_size=16, lr=2.0, workers=2"
+    assert label_runs(runs)[1] == "large, global_batch_size=16, lr=2.0, workers=2"
 
 
 def test_runs_of_an_older_version_with_other_workers_are_no_repetitions(tmp_path):
