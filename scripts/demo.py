@@ -31,10 +31,11 @@ from config import load_config
 from scripts.common.command_line import make_parser, with_exit_code
 from scripts.common.figures import choose_image_path
 from scripts.common.markdown_table import markdown
-from scripts.experiments import draw, last_line, make_corpus
+from scripts.experiments import last_line, make_corpus
 from scripts.lab.forkserver import ForkServers, start_fork_servers
 from scripts.lab.network import build_lab
 from scripts.lab.race_plan import LATENCY_SWITCH, PACED_RESULT, Entrant, PacedRace
+from scripts.lab.race_plot import draw_race
 from scripts.lab.trials import Race, Result, Results, Row, Trial, command_of, configure
 
 _CONFIG = ROOT / "config/quickstart.toml"
@@ -117,7 +118,7 @@ def main(argv: list[str] | None) -> None:
         results = _run_race(race, cluster)
 
     print(f"\n{_report(race, results)}")
-    draw(race, _rescale_curves(results, slowdown), plot_path, _CONFIG)
+    draw_race(race, _rescale_curves(results, slowdown), path=plot_path, config=_CONFIG, rivals=())
     print(f"\nSaved the plot to {plot_path}")
 
 

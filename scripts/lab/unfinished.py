@@ -7,6 +7,8 @@ from pathlib import Path
 
 from data.shards import list_token_files
 from scripts.lab.trials import Trial, configure
+lazy from decent.run.checkpoint import storage  # These import torch, which a report does not need.
+lazy from decent.run.checkpoint.format import EMERGENCY_SUFFIX
 
 N_CHECKPOINTS = 20  # per run
 MIN_CHECKPOINT_INTERVAL = 100  # in steps; a shorter one would slow the small studies down
@@ -31,9 +33,6 @@ class UnfinishedRuns:
 
     def open(self, trial: Trial) -> Path:
         """Return a trial's log_dir, with those checkpoints of an earlier attempt from which it resumes exactly."""
-        from decent.run.checkpoint import storage  # These import torch, which a report does not need.
-        from decent.run.checkpoint.format import EMERGENCY_SUFFIX
-
         directory = self._directory_of(trial)
         directory.mkdir(parents=True, exist_ok=True)
 

@@ -8,6 +8,7 @@ from decent.files.terminal import format_bytes
 from decent.run.hardware.memory import optimizer_state_bytes, outer_state_bytes
 from scripts.common.hardware import count_references, name_codec
 from scripts.common.runtime_model import Cluster, Method
+lazy from decent.run.checkpoint.space import count_planned  # It imports torch, which --help should not wait for.
 
 _WARNING_S = 300  # The sbatch scripts ask for a signal this long before the time limit.
 
@@ -38,8 +39,6 @@ def checkpoint_bytes(cfg: Config, method: Method, cluster: Cluster, *, n_workers
 
 def describe_disk(cfg: Config, method: Method, cluster: Cluster, *, step_s: float, joins: bool) -> list[str]:
     """Return the lines that say how large and how fast a run's disk must be. Under `join`, each node has its own."""
-    from decent.run.checkpoint.space import count_planned  # It imports torch, which --help should not wait for.
-
     size_bytes = checkpoint_bytes(cfg, method, cluster, n_workers=cluster.workers_per_node if joins else None)
 
     # One more checkpoint may be unscheduled, and a new best model is written beside the old one.

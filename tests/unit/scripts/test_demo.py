@@ -107,14 +107,14 @@ def run_on_cores(monkeypatch, tmp_path, compute_s):
 
     minutes = []
 
-    def draw(race, results, *_):
+    def draw_race(race, results, **_):
         for [trial] in race.reported_trials(results).values():
             minutes.append(race.curve(results[trial])[-1][0])
 
     monkeypatch.setattr(demo, "_start_cluster", start_cluster)
     monkeypatch.setattr(demo, "_can_delay_packets", lambda: True)
     monkeypatch.setattr(demo, "make_corpus", lambda _: None)
-    monkeypatch.setattr(demo, "draw", draw)
+    monkeypatch.setattr(demo, "draw_race", draw_race)
     monkeypatch.setattr(demo.signal, "signal", lambda *_: None)
     assert demo.main(["--seconds", "60", "--out", str(tmp_path / "demo.png")]) == 0
     return minutes

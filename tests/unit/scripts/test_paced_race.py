@@ -171,6 +171,10 @@ def test_invalid_variant_is_named(plan, refusal):
     assert 'paced_races.race, variant "DDP"' in refusal(experiments.main, plan)
 
 
+def draw(study, results, plan):
+    race_plot.draw_race(study, results, path=plan.with_suffix(".png"), config=read_plan(plan)[1], rivals=())
+
+
 def test_plot_has_the_mean_curve_of_each_plotted_variant(plan, runs, monkeypatch):
     plan.write_text(PLAN + "plotted = false")
     experiments.run_plan(plan)
@@ -182,7 +186,7 @@ def test_plot_has_the_mean_curve_of_each_plotted_variant(plan, runs, monkeypatch
     results[first_seed]["curve"] = [(0.25, 6), (1, 4)]
     results[second_seed]["curve"] = [(0.75, 5), (1, 3)]
 
-    experiments.draw(study, results, plan.with_suffix(".png"))
+    draw(study, results, plan)
 
     _ddp, gossip = drawn[0].axes[0].get_lines()
     assert gossip.get_xydata().tolist() == [[30, 5.5], [60, 3.5]]
@@ -196,7 +200,7 @@ def test_color_of_a_method_does_not_depend_on_its_place_in_the_plan(plan, runs, 
 
     for arms in (study.arms, study.arms[::-1]):
         results = experiments.read_results(plan.with_suffix(".jsonl"))
-        experiments.draw(study.model_copy(update={"arms": arms}), results, plan.with_suffix(".png"))
+        draw(study.model_copy(update={"arms": arms}), results, plan)
 
     for figure in drawn:
         [legend] = figure.legends
