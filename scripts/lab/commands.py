@@ -22,7 +22,7 @@ def measure_commands(args: argparse.Namespace) -> list[Row]:
         directory = Path(temporary)
         run = _train(args, directory)
         export = directory / "export"
-        _run_python("-m", "decent", "export_hf", run, export)
+        run_python("-m", "decent", "export_hf", run, export)
 
         text = directory / "data/train.bin"
         output = directory / "output"
@@ -35,10 +35,10 @@ def measure_commands(args: argparse.Namespace) -> list[Row]:
 
         rows: list[Row] = []
         for command, (own_arguments, peer_arguments) in tasks.items():
-            variants = {"ours": partial(_run_python, "-m", "decent", command, *own_arguments)}
+            variants = {"ours": partial(run_python, "-m", "decent", command, *own_arguments)}
             if find_spec("transformers"):
                 peer = "scripts.lab.commands_in_transformers"
-                variants["transformers"] = partial(_run_python, "-m", peer, command, *peer_arguments)
+                variants["transformers"] = partial(run_python, "-m", peer, command, *peer_arguments)
 
             times_s = alternate(variants, args.rounds, warm_ups=0, before=remove_output)
             base = "transformers" if "transformers" in variants else "ours"
@@ -48,7 +48,7 @@ def measure_commands(args: argparse.Namespace) -> list[Row]:
 
 def _train(args: argparse.Namespace, directory: Path) -> Path:
     """Return a run of one step. The commands check a model against what train.py has stored about it."""
-    _run_python("-m", "decent", "sotu", "--out", directory / "data")
+    run_python("-m", "decent", "sotu", "--out", directory / "data")
 
     overrides = [
         f"data_dir={directory / 'data'}",
@@ -66,14 +66,15 @@ def _train(args: argparse.Namespace, directory: Path) -> Path:
         "train.compile=false",
         "train.amp=false",
     ]
-    _run_python("-m", "decent", "train", ROOT / "config/gpt2-small.toml", *overrides)
+    run_python("-m", "decent", "train", ROOT / "config/gpt2-small.toml", *overrides)
     return directory / "run"
 
 
-def _run_python(*arguments: object) -> None:
+def run_python(*arguments: object, env: dict[str, str] | None = None) -> None:
     """Run a Python process without showing its output. Raise a ValueError with its last line if it fails."""
     words = [str(argument) for argument in arguments]
-    process = subprocess.run([sys.executable, *words], cwd=ROOT, capture_output=True, text=True, errors="replace")
+    command = [sys.executable, *words]
+    process = subprocess.run(command, cwd=ROOT, env=env, capture_output=True, text=True, errors="replace")
     if process.returncode != 0:
         last_line = process.stderr.strip().rpartition("\n")[2]
         raise ValueError(f"`python {' '.join(words[:3])}` ended with exit code {process.returncode}: {last_line}")
