@@ -33,16 +33,14 @@ def find_speedup(loss: float, ddp_curve: Curve, step_speedup: float) -> Speedup:
         return Speedup(step_speedup, "over")
     if loss > ddp_curve[shortest]:
         return Speedup(step_speedup * shortest / longest, "under")
-    return Speedup(step_speedup * steps_to_reach(loss, ddp_curve) / longest)
+    return Speedup(step_speedup * _steps_to_reach(loss, ddp_curve) / longest)
 
 
-def steps_to_reach(loss: float, curve: Curve) -> float:
-    """Return the length of a run that ends at this loss. Raise a ValueError instead of extrapolating."""
+def _steps_to_reach(loss: float, curve: Curve) -> float:
+    """Return the length of a run that ends at this loss, which lies between those of the curve's ends."""
     steps = sorted(curve, reverse=True)
     losses = [curve[n_steps] for n_steps in steps]
     if losses != sorted(losses):
         raise ValueError(f"a longer run has ended at a higher loss, so the steps are ambiguous: {curve}")
-    if not losses[0] <= loss <= losses[-1]:
-        raise ValueError(f"--loss {loss:g}: the runs have ended between {losses[0]:.3f} and {losses[-1]:.3f}")
 
     return float(np.exp(np.interp(loss, losses, np.log(steps))))
