@@ -1,4 +1,4 @@
-"""Warnings about a prepared dataset: its input was not read as the user intended, or its split has changed."""
+"""Preview a prepared dataset, and warn if its input was not read as the user intended, or its split has changed."""
 
 import re
 from pathlib import Path
@@ -10,6 +10,7 @@ from data.meta import Meta
 from data.tokenizer import MARKER, Encoding, boundaries_of
 from data.vocabulary import EOS_TOKENS, OwnEncoding
 
+_PREVIEW_TOKENS = 30
 _SAMPLE_TOKENS = 2**16
 
 # A large corpus has almost any string somewhere, so one counts only if at least this share of the documents has it.
@@ -17,6 +18,18 @@ _MIN_SHARE = 0.02
 
 # A missing value that was turned into a string before it reached us, as by pandas' astype(str). It may be a word, too.
 _SPELLED_MISSING_VALUE = re.compile(r"^(?:nan|NaN|NaT|<NA>|None|null|NULL|N/A|\\N)$", re.MULTILINE)
+
+
+def describe_beginning(out: Path, encoding: Encoding) -> str:
+    """Return a line with the start of the first training document, which shows whether the input was read correctly."""
+    tokens = open_split(out, "train", n_least=1)[:100]
+    boundaries = boundaries_of(encoding)
+    documents = map(boundaries.strip, np.split(tokens, boundaries.find_starts(tokens)))
+    preview = next(filter(None, documents), [])  # Boundaries may also come before the first text.
+
+    text = encoding.decode(preview[:_PREVIEW_TOKENS])
+    hint = "; if the file has one JSON object per line, rename it to .jsonl" if text.startswith('{"') else ""
+    return f"The first document begins: {text!r}{hint}"
 
 
 def list_warnings(out: Path, encoding: Encoding) -> list[str]:
