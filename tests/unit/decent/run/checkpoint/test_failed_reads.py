@@ -12,8 +12,9 @@ from decent.run.checkpoint import retention, storage
 from decent.run.checkpoint.format import INDEX, PERMANENT, DamagedCheckpoint, checkpoint_name
 from tests.support.faults.reads import NthRead, failing_reads
 
+KEEP_ONE = Config.model_validate({"log": {"keep_checkpoints": 1}})
 REMOVALS = {
-    "obsolete": lambda folder: retention.remove_obsolete(folder, 7, n_keep=1),
+    "obsolete": lambda folder: retention.remove_obsolete(folder, 7, KEEP_ONE),
     "expendable": lambda folder: retention.remove_expendable(folder, 7, Config(), loss_is_elevated=False),
     "replaced": lambda folder: retention.remove_replaced_emergencies(folder, 7),
     "unfinished": storage.remove_unfinished,
@@ -71,14 +72,14 @@ def test_retention_reads_once_and_keeps_what_it_cannot_read(folder, operation):
         return False
 
     with failing_reads(should_fail):
-        retention.remove_obsolete(folder, 7, n_keep=1)
+        retention.remove_obsolete(folder, 7, KEEP_ONE)
     assert list_steps(folder) == {1, 2, 3, 4, 7}
     assert len(failed) == len(set(failed))
 
 
 def test_damaged_index_is_removed_in_its_turn(folder):
     (folder / checkpoint_name(4) / INDEX).write_text("{")
-    retention.remove_obsolete(folder, 7, n_keep=1)
+    retention.remove_obsolete(folder, 7, KEEP_ONE)
     assert list_steps(folder) == {1, 2, 3, 7}
 
 
