@@ -22,7 +22,7 @@ def test_file_that_arrives_during_the_wait_refuses_only_another_launch(
     monkeypatch.setattr(lock, "_is_being_renewed", replace_while_watched)
 
     with pytest.raises(ValueError, match="in use") if is_refused else nullcontext():
-        lock.take_ownership(tmp_path, launch_id="ours", run_id="run", requeue_count=0, dashboard_id="run", start_id="a")
+        lock.take_ownership(tmp_path, lock.Owner(id="a", launch="ours", run="run", dashboard="run", requeues=0))
     lock.free()
 
     assert lock.read_owner(tmp_path)["launch"] == arriving_launch
