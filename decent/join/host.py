@@ -3,6 +3,7 @@
 import threading
 from collections.abc import Generator
 from contextlib import contextmanager, suppress
+from dataclasses import dataclass
 from itertools import chain, count
 from pathlib import Path
 from typing import Any
@@ -23,49 +24,38 @@ from decent.run.code_version import Version
 from decent.run.reporting.run_log import LINE_FORMAT
 
 
+@dataclass(eq=False)
 class Host:
-    """Describes the run from the notes of its workers. The status port's threads call it.
+    """Describes the run from the notes of its workers. The status port's threads call it."""
 
-    Args:
-        settings: the TOML table, without the keys that each machine sets for itself.
-    """
+    machine: Machine
+    settings: dict[str, Any]  # the TOML table, without the keys that each machine sets for itself
+    run_dir: Path
+    version: Version
+    store_port: int
+    n_steps: int
+    has_finished: bool = False
 
-    def __init__(
-        self,
-        machine: Machine,
-        settings: dict[str, Any],
-        *,
-        run_dir: Path,
-        version: Version,
-        store_port: int,
-        n_steps: int,
-    ) -> None:
-        self.has_finished = False
-        self._machine = machine
-        self._settings = settings
-        self._version = version
-        self._store_port = store_port
-        self._n_steps = n_steps
-        self._run_dir = run_dir
-        self._orders = Orders(run_dir)
+    def __post_init__(self) -> None:
+        self._orders = Orders(self.run_dir)
         self._has_warned_of_copy = False
 
         # The last members keep their names. Files from before version 0.6 have an address after each.
         self._names: dict[str, str] = {}  # by machine id
         self._names_lock = threading.Lock()
-        for machine_id, name in machine.history.members.items() if machine.history else ():
+        for machine_id, name in self.machine.history.members.items() if self.machine.history else ():
             self._with_name(Visitor(machine_id=machine_id, host=name.partition(" (")[0]))
         self._follow_orders()
 
     def describe(self) -> Status:
-        machine = self._machine
+        machine = self.machine
         state = "starting" if machine.attempt.phase is Phase.STARTING else "training"
         return Status(
             state="finished" if self.has_finished else state,
-            commit=self._version.commit,
-            changes=dict(self._version.changes),
-            store_port=self._store_port,
-            settings=self._settings,
+            commit=self.version.commit,
+            changes=dict(self.version.changes),
+            store_port=self.store_port,
+            settings=self.settings,
             run=machine.notes.read(JoinNote.RUN),
             host=machine.visitor.name,
             rollbacks=machine.history.rollbacks if machine.history else {},
@@ -74,7 +64,7 @@ class Host:
 
     def receive(self, visitor: Visitor) -> Status:
         """Describe the run as the visitor will find it: with the machines that enter before it."""
-        machine = self._machine
+        machine = self.machine
         self._follow_orders()
         visitor = self._with_name(visitor)
         exclusion = machine.quarantine.exclusion(visitor.machine_id)
@@ -100,16 +90,16 @@ class Host:
     def refuse(self, visitor: Visitor) -> None:
         visitor = self._with_name(visitor)
         self._log_obstacle(visitor)
-        self._machine.lobby.refuse(visitor)
+        self.machine.lobby.refuse(visitor)
 
     def survey(self) -> Overview:
         self._follow_orders()
-        return survey(self._machine, self._run_dir, n_steps=self._n_steps, has_finished=self.has_finished)
+        return survey(self.machine, self.run_dir, n_steps=self.n_steps, has_finished=self.has_finished)
 
     @contextmanager
     def logging_to_run(self) -> Generator[None]:
         """Copy this process's warnings into the train.log that the workers write."""
-        path = self._run_dir / "train.log"
+        path = self.run_dir / "train.log"
 
         def write(line: str) -> None:
             with suppress(OSError):
@@ -128,7 +118,7 @@ class Host:
         candidates = chain([host], (f"{host}#{number}" for number in count(2)))
 
         with self._names_lock:
-            taken = {self._machine.visitor.name, *self._names.values()}
+            taken = {self.machine.visitor.name, *self._names.values()}
             free_name = next(name for name in candidates if name not in taken)
             name = self._names.setdefault(visitor.machine_id, free_name)
         return visitor.model_copy(update={"given_name": name})
@@ -138,14 +128,14 @@ class Host:
             visitor = self._with_name(Visitor(machine_id=order.machine_id, host=order.host, address=order.address))
             if order.is_out:
                 logger.warning(f"{visitor.name} is put out of the run, until `decent status --let-in` lets it in again")
-                self._machine.quarantine.put_out(visitor)
-            elif self._machine.quarantine.exclusion(visitor.machine_id):
+                self.machine.quarantine.put_out(visitor)
+            elif self.machine.quarantine.exclusion(visitor.machine_id):
                 logger.info(f"{visitor.name} may enter again")
-                self._machine.quarantine.let_in(visitor)
+                self.machine.quarantine.let_in(visitor)
 
     def _log_obstacle(self, visitor: Visitor) -> None:
         """Log why a visitor cannot enter, unless that is what its last visit has shown."""
-        known = [(other.key, other.obstacle) for other in self._machine.lobby.visitors()]
+        known = [(other.key, other.obstacle) for other in self.machine.lobby.visitors()]
         if visitor.obstacle and (visitor.key, visitor.obstacle) not in known:
             verb = "was refused" if visitor.stage == "refused" else "cannot enter yet"
             logger.warning(f"{visitor.name} ({visitor.address}) {verb}: {visitor.obstacle}")
