@@ -6,22 +6,43 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from itertools import chain, count
 from pathlib import Path
-from typing import Any
+from typing import Annotated, Any, Literal
 
 from loguru import logger
+from pydantic import BaseModel, Field
 
 from decent.files.atomic import append_line
 from decent.files.terminal import printable
 from decent.join.attempt import Phase
-from decent.join.lobby import Visitor
+from decent.join.lobby import Remark, Visitor
 from decent.join.machine import Machine
 from decent.join.notes import JoinNote
 from decent.join.orders import Orders
 from decent.join.overview import Overview
-from decent.join.status import Status
+from decent.join.quarantine import Exclusion
 from decent.join.survey import survey
 from decent.run.code_version import Version
 from decent.run.reporting.run_log import LINE_FORMAT
+
+Commit = Annotated[str, Field(pattern=r"^([0-9a-f]{4,64})?$")]  # "" stands for a program that is not a git checkout.
+
+
+class Status(BaseModel, frozen=True):
+    """The first machine's account of its run."""
+
+    state: Literal["starting", "training", "finished"]
+    commit: Commit  # of the first machine's checkout
+    store_port: int
+    settings: dict[str, Any]  # the TOML table, without the keys that each machine sets for itself
+    run: dict[str, Any] | None  # the RunFacts of run_facts.py, once there are any
+    changes: dict[str, str] = {}  # to that commit, see version.py
+    host: str = ""
+    rollbacks: dict[str, int] = {}  # see history.py
+    given_name: Remark = ""  # of this visitor
+    may_enter: bool = False  # the lobby's answer to this visitor
+    is_empty: bool = False  # The first machine has neither a checkpoint nor trained, so a visitor's run may continue.
+    exclusion: Exclusion | None = None  # if this visitor has to wait outside
+    n_exclusions: int = 0  # of this visitor so far. It checks itself again after each.
 
 
 @dataclass(eq=False)
@@ -88,11 +109,13 @@ class Host:
         return status.model_copy(update={"run": run, "may_enter": place.may_enter})
 
     def refuse(self, visitor: Visitor) -> None:
+        """Learn of a visitor that cannot join, because of its network or because it says so."""
         visitor = self._with_name(visitor)
         self._log_obstacle(visitor)
         self.machine.lobby.refuse(visitor)
 
     def survey(self) -> Overview:
+        """Answer `decent status`."""
         self._follow_orders()
         return survey(self.machine, self.run_dir, n_steps=self.n_steps, has_finished=self.has_finished)
 

@@ -28,6 +28,7 @@ from decent.join import admission, adoption, agent
 from decent.join.address import DEFAULT_PORT
 from decent.join.attempt import LacksMemory
 from decent.join.history import History, find_last_run
+from decent.join.host import Status
 from decent.join.key import keep_key
 from decent.join.lobby import Visitor, identify_machine
 from decent.join.machine import Machine, TrackRecord
@@ -35,7 +36,7 @@ from decent.join.notes import JoinNote
 from decent.join.orders import format_order
 from decent.join.rendezvous import LeftOut
 from decent.join.run_facts import RunFacts
-from decent.join.status import Status, Visit, require_route, visit
+from decent.join.status import Visit, require_route, visit
 from decent.ranks.launch import Note
 from decent.ranks.networking.network import is_own_address
 from decent.run.saved_run import MODEL_KEYS, read_saved_run

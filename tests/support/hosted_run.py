@@ -1,6 +1,6 @@
 """A first machine's description of a run, for tests of the machines that ask for it."""
 
-from decent.join import status
+from decent.join.host import Status
 from decent.join.run_facts import RunFacts
 from decent.run.code_version import SOURCE_HASH
 
@@ -13,4 +13,4 @@ RUN = RunFacts(
     sizes={},
     addresses=["127.0.0.1"] * 2,
 )
-STATUS = status.Status(state="training", commit="", store_port=1, settings={}, run=RUN.model_dump())
+STATUS = Status(state="training", commit="", store_port=1, settings={}, run=RUN.model_dump())

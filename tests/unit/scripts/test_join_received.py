@@ -7,8 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from decent.join import admission
+from decent.join.host import Status
 from decent.join.notes import worker_environment
-from decent.join.status import Status
 from decent.ranks.launch import Notes
 from scripts import join
 from scripts.joining import join_newcomer
