@@ -37,13 +37,13 @@ from decent.join.orders import format_order
 from decent.join.rendezvous import LeftOut
 from decent.join.run_facts import RunFacts
 from decent.join.status import Visit, require_route, visit
-from decent.ranks.launch import Note
+from decent.ranks.launch import Note, Notes
 from decent.ranks.networking.network import is_own_address
 from decent.run.saved_run import MODEL_KEYS, read_saved_run
 from decent.run.weights.best_model import read_score
 from decent.settings.config_file import Table
 from scripts.joining import join_settings
-from scripts.joining.join_workers import RETRY_S, count_workers, new_notes, rehearse, train, wait_for_memory
+from scripts.joining.join_workers import RETRY_S, count_workers, rehearse, train, wait_for_memory
 
 
 class RunFinished(Exception):
@@ -146,7 +146,8 @@ def _train_as_member(
     track_record: TrackRecord,
 ) -> bool:
     """Enter the run. Return True when it has finished, or False if this machine has to enter again."""
-    with new_notes(Path(join_settings.to_config(settings).log_dir)) as notes:
+    with admission.scratch_directory(Path(join_settings.to_config(settings).log_dir)) as directory:
+        notes = Notes(directory)
         notes.write(JoinNote.STATUS_COMMAND, format_command(args, "status"))
         machine = Machine(
             reply.address,

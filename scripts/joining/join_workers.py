@@ -2,8 +2,7 @@
 
 import argparse
 import time
-from collections.abc import Callable, Generator
-from contextlib import contextmanager
+from collections.abc import Callable
 from functools import partial
 from pathlib import Path
 
@@ -19,7 +18,6 @@ from decent.join.machine import Machine
 from decent.join.run_facts import RunFacts
 from decent.join.workers import Program
 from decent.ranks.detection.liveness import LINK_S
-from decent.ranks.launch import Notes
 from decent.settings.config_file import Table
 from scripts.joining import join_settings
 
@@ -108,9 +106,3 @@ def wait_for_memory(settings: Table, run: RunFacts, n_workers: int, *, report: C
         for _ in range(MEMORY_RETRY_S):
             report(_SHORTAGE)
             time.sleep(1)
-
-
-@contextmanager
-def new_notes(log_dir: Path) -> Generator[Notes]:
-    with admission.scratch_directory(log_dir) as directory:
-        yield Notes(directory)
