@@ -46,10 +46,6 @@ from scripts.joining import join_settings
 from scripts.joining.join_workers import RETRY_S, count_workers, rehearse, train, wait_for_memory
 
 
-class RunFinished(Exception):
-    """The run has finished before this machine could join it."""
-
-
 class IsFirstMachine(Exception):
     """The run's address is this machine's own. It may have become so only now, with the VPN."""
 
@@ -195,8 +191,7 @@ def _wait_in_lobby_for_memory(args: argparse.Namespace, settings: Table, run: Ru
     """Wait for GPU memory as a blocked visitor, for which nobody waits. Return whether that was needed."""
 
     def report(obstacle: str) -> None:
-        with suppress(PeerError, RunFinished):
-            visit_run(args, visitor.model_copy(update={"stage": "blocked", "obstacle": obstacle}))
+        _stay_in_lobby(args, visitor.model_copy(update={"stage": "blocked", "obstacle": obstacle}))
 
     return wait_for_memory(settings, run, visitor.n_workers, report=report)
 
@@ -213,13 +208,14 @@ def wait_for_run(args: argparse.Namespace, visitor: Visitor, *, log_dir: Path) -
     while True:
         require_other_machine(args)
         is_blocked = False
-        is_reachable = False
+        is_running = False
         exclusion = None
         try:
-            reply = visit_run(args, visitor)
-            is_reachable = True
-            exclusion = reply.status.exclusion
-            if exclusion:
+            reply = visit(args.address, args.port, visitor, key=args.key)
+            is_running = reply.status.state != "finished"
+            if not is_running:
+                obstacle = "the run has finished, and sends its model here if the first machine repeats its command"
+            elif exclusion := reply.status.exclusion:
                 order = format_order(format_command(args, "status"), "--let-in", reply.status.given_name)
                 obstacle = (
                     f"this machine has to stay outside {exclusion.describe()}. "
@@ -232,8 +228,6 @@ def wait_for_run(args: argparse.Namespace, visitor: Visitor, *, log_dir: Path) -
                 _require_routes(args, reply)
                 visitor.obstacle = ""
                 return reply
-        except RunFinished:
-            obstacle = "the run has finished, and sends its model here if the first machine repeats its command"
         except PeerError as error:
             obstacle = str(error)
 
@@ -243,7 +237,7 @@ def wait_for_run(args: argparse.Namespace, visitor: Visitor, *, log_dir: Path) -
         topic = exclusion.cause if exclusion else obstacle  # The remaining time alone is worth no new line.
         if topic != last_topic:
             logger.info(f"Waiting, until Ctrl-C: {obstacle}")
-        if last_run and not is_reachable:
+        if last_run and not is_running:
             log_local_copy(last_run)
             last_run = None
         last_topic = topic
@@ -255,11 +249,10 @@ def require_other_machine(args: argparse.Namespace) -> None:
         raise IsFirstMachine
 
 
-def visit_run(args: argparse.Namespace, visitor: Visitor) -> Visit:
-    reply = visit(args.address, args.port, visitor, key=args.key)
-    if reply.status.state == "finished":
-        raise RunFinished
-    return reply
+def _stay_in_lobby(args: argparse.Namespace, visitor: Visitor) -> None:
+    """Visit the first machine, so that it does not forget this one. A later visit reports whatever is in the way."""
+    with suppress(PeerError):
+        visit(args.address, args.port, visitor, key=args.key)
 
 
 def _require_routes(args: argparse.Namespace, reply: Visit) -> None:
@@ -335,13 +328,8 @@ def check_by_rehearsal(args: argparse.Namespace, status: Status, settings: Table
     compiling = ", and compiling the model" if cfg.train.compile else ""
     logger.info(f"Checking whether this machine can join the run {run.name}{compiling}")
 
-    def keep_visiting() -> None:
-        """Stay in the lobby. A later visit reports whatever is in the way."""
-        with suppress(PeerError, RunFinished):
-            visit_run(args, visitor)
-
     try:
-        local = rehearse(settings, run, visitor.n_workers, meanwhile=keep_visiting)
+        local = rehearse(settings, run, visitor.n_workers, meanwhile=lambda: _stay_in_lobby(args, visitor))
     except ValueError as error:
         # The usual advice is to prepare a dataset, but only this machine's copy of the run's one will do.
         lacks_dataset = not any(Path(cfg.data_dir).glob("*.bin"))
