@@ -13,7 +13,7 @@ import argparse
 import time
 from collections.abc import Generator
 from contextlib import contextmanager, nullcontext, suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from loguru import logger
@@ -50,10 +50,6 @@ class IsFirstMachine(Exception):
     """The run's address is this machine's own. It may have become so only now, with the VPN."""
 
 
-class _JointStartFailed(Exception):
-    """This machine's workers have given up before any machine had trained, so the fault may be the first machine's."""
-
-
 def follow(args: argparse.Namespace) -> None:
     """Join the first machine's run, again after every outage, until it has finished. Raises IsFirstMachine."""
     require_other_machine(args)
@@ -62,11 +58,11 @@ def follow(args: argparse.Namespace) -> None:
         logger.info(f"{args.address} is not an address of this machine, so it joins the run there")
 
     log_dir = find_log_dir(args)
-    visitor = Visitor(machine_id=identify_machine(log_dir))
+    newcomer = Newcomer(args, log_dir, Visitor(machine_id=identify_machine(log_dir)))
     try:
-        _enter_until_finished(args, local, visitor, log_dir=log_dir)
+        newcomer.enter_until_finished(local)
     except ValueError as error:
-        report_refusal(args, visitor, error)
+        newcomer.report_refusal(error)
         raise
 
 
@@ -78,181 +74,209 @@ def find_log_dir(args: argparse.Namespace) -> Path:
     return Path(log_dir)
 
 
-def _enter_until_finished(
-    args: argparse.Namespace, local: dict[str, object], visitor: Visitor, *, log_dir: Path
-) -> None:
-    """Check this machine and let it train, as often as needed. Raises a ValueError if it is refused."""
-    track_record = TrackRecord()
-    checked_for = None
-    failed_start = None  # the store port of the first machine's command, if a joint start with that has failed
+@dataclass
+class Newcomer:
+    """This machine's way into a run, with what it remembers from one entry to the next."""
 
-    while True:
-        reply = wait_for_run(args, visitor, log_dir=log_dir)
-        if checked_for is None:
-            # The first machine has accepted the key. The command that a refusal advises will need it.
-            keep_key(args.key, args.address, args.port)
+    args: argparse.Namespace
+    log_dir: Path
+    visitor: Visitor  # waits in the first machine's lobby
+    track_record: TrackRecord = field(default_factory=TrackRecord)
+    failed_start: int | None = None  # the store port of the first machine's command, after a failed joint start
 
-        status, address = reply
-        run = read_run(status)
-        history = History(log_dir / run.name)
-        visitor.given_name = status.given_name
-        visitor.saved_step = history.newest_step()
-        track_record.has_trained |= visitor.saved_step > 0
-        settings = _settings_that_fit(args, status, local)
-        visitor.n_workers = n_workers = count_workers(args, join_settings.to_config(settings))
+    def enter_until_finished(self, local: dict[str, object]) -> None:
+        """Check this machine and let it train, as often as needed. Raises a ValueError if it is refused."""
+        args = self.args
+        visitor = self.visitor
+        checked_for = None
 
-        # A rehearsal takes a while, so ask again afterward. It need not be repeated after a mere outage.
-        identity = (status.settings, run.program, run.corpus, status.n_exclusions)
-        if identity != checked_for:
-            has_failed = bool(track_record.failure_times_s and status.n_exclusions)
-            with _giving_up_if_refused(args, visitor, history) if has_failed else nullcontext():
-                _check_once_memory_allows(args, status, settings, visitor=visitor, may_wait=track_record.has_trained)
-            checked_for = identity
-            continue
+        while True:
+            reply = self.wait_for_run()
+            if checked_for is None:
+                # The first machine has accepted the key. The command that a refusal advises will need it.
+                keep_key(args.key, args.address, args.port)
 
-        if not status.may_enter:
-            is_blocked = status.state == "starting" and status.store_port == failed_start
-            if visitor.stage != "ready" and not is_blocked:
-                logger.info(f"Ready: {status.host} lets in all waiting machines together")
-            visitor.stage = "blocked" if is_blocked else "ready"
-            time.sleep(RETRY_S / 2)
-            continue
+            status, address = reply
+            run = read_run(status)
+            history = History(self.log_dir / run.name)
+            visitor.given_name = status.given_name
+            visitor.saved_step = history.newest_step()
+            self.track_record.has_trained |= visitor.saved_step > 0
+            settings = _settings_that_fit(args, status, local)
+            visitor.n_workers = n_workers = count_workers(args, join_settings.to_config(settings))
 
-        logger.info(f"Joining the run {run.name} from {address} with {n_workers} worker{'s' * (n_workers > 1)}")
-        history.follow_rollbacks(status.rollbacks)
-        try:
-            has_finished = _train_as_member(
-                args, reply, settings, visitor=visitor, history=history, track_record=track_record
-            )
+            # A rehearsal takes a while, so ask again afterward. It need not be repeated after a mere outage.
+            identity = (status.settings, run.program, run.corpus, status.n_exclusions)
+            if identity != checked_for:
+                has_failed = bool(self.track_record.failure_times_s and status.n_exclusions)
+                with self._giving_up_if_refused(history) if has_failed else nullcontext():
+                    self._check_once_memory_allows(status, settings)
+                checked_for = identity
+                continue
+
+            if not status.may_enter:
+                is_blocked = status.state == "starting" and status.store_port == self.failed_start
+                if visitor.stage != "ready" and not is_blocked:
+                    logger.info(f"Ready: {status.host} lets in all waiting machines together")
+                visitor.stage = "blocked" if is_blocked else "ready"
+                time.sleep(RETRY_S / 2)
+                continue
+
+            logger.info(f"Joining the run {run.name} from {address} with {n_workers} worker{'s' * (n_workers > 1)}")
+            history.follow_rollbacks(status.rollbacks)
+            has_finished = self._train_as_member(reply, settings, history)
             if has_finished:
                 return
-        except _JointStartFailed:
-            logger.info(f"Waiting, until Ctrl-C: {status.host} tries to start without this machine")
-            failed_start = status.store_port
-        visitor.stage = "checking"
+            visitor.stage = "checking"
 
+    def _train_as_member(self, reply: Visit, settings: Table, history: History) -> bool:
+        """Enter the run. Return True when it has finished, or False if this machine has to enter again."""
+        with admission.scratch_directory(self.log_dir) as directory:
+            notes = Notes(directory)
+            notes.write(JoinNote.STATUS_COMMAND, format_command(self.args, "status"))
+            machine = Machine(
+                reply.address,
+                self.args.address,
+                is_first=False,
+                n_workers=self.visitor.n_workers,
+                notes=notes,
+                visitor=self.visitor,
+                history=history,
+                track_record=self.track_record,
+            )
 
-def _train_as_member(
-    args: argparse.Namespace,
-    reply: Visit,
-    settings: Table,
-    *,
-    visitor: Visitor,
-    history: History,
-    track_record: TrackRecord,
-) -> bool:
-    """Enter the run. Return True when it has finished, or False if this machine has to enter again."""
-    with admission.scratch_directory(Path(join_settings.to_config(settings).log_dir)) as directory:
-        notes = Notes(directory)
-        notes.write(JoinNote.STATUS_COMMAND, format_command(args, "status"))
-        machine = Machine(
-            reply.address,
-            args.address,
-            is_first=False,
-            n_workers=visitor.n_workers,
-            notes=notes,
-            visitor=visitor,
-            history=history,
-            track_record=track_record,
-        )
+            try:
+                return train(machine, settings, reply.status.store_port)
+            except LeftOut:
+                logger.info("The run continues without this machine")
+                return False
+            except LacksMemory as error:
+                with self._giving_up_if_refused(history):
+                    has_waited = self._wait_in_lobby_for_memory(reply.status, settings)
+                if not has_waited:
+                    agent.count_failure(machine, str(error))
+                return False
+            except agent.GaveUp:
+                if reply.status.state == "starting" and not notes.read(Note.HAS_TRAINED):
+                    # No machine has trained yet, so the fault may be the first machine's.
+                    logger.info(f"Waiting, until Ctrl-C: {reply.status.host} tries to start without this machine")
+                    self.failed_start = reply.status.store_port
+                    return False
+                raise
+
+    def _check_once_memory_allows(self, status: Status, settings: Table) -> None:
+        """Raise a ValueError unless this machine passes its check. If it has trained, it waits for GPU memory."""
+        self.visitor.stage = "checking"
+        while True:
+            try:
+                return self.check_by_rehearsal(status, settings)
+            except LacksMemory:
+                if not self.track_record.has_trained:
+                    raise
+            self._wait_in_lobby_for_memory(status, settings)
+
+    def _wait_in_lobby_for_memory(self, status: Status, settings: Table) -> bool:
+        """Wait for GPU memory as a blocked visitor, for which nobody waits. Return whether that was needed."""
+
+        def report(obstacle: str) -> None:
+            self._tell_lobby(self.visitor.model_copy(update={"stage": "blocked", "obstacle": obstacle}))
+
+        return wait_for_memory(settings, read_run(status), self.visitor.n_workers, report=report)
+
+    def wait_for_run(self) -> Visit:
+        """Ask the first machine until it describes its run, and say what is in the way meanwhile.
+
+        An obstacle changes the visitor's stage. While there is no run to reach, the last one in log_dir is described.
+        """
+        args = self.args
+        visitor = self.visitor
+        last_topic = ""
+        last_run = find_last_run(self.log_dir)
+        while True:
+            require_other_machine(args)
+            is_blocked = False
+            is_running = False
+            exclusion = None
+            try:
+                reply = visit(args.address, args.port, visitor, key=args.key)
+                is_running = reply.status.state != "finished"
+                if not is_running:
+                    obstacle = "the run has finished, and sends its model here if the first machine repeats its command"
+                elif exclusion := reply.status.exclusion:
+                    order = format_order(format_command(args, "status"), "--let-in", reply.status.given_name)
+                    obstacle = (
+                        f"this machine has to stay outside {exclusion.describe()}. "
+                        f"To end that wait, run {order} on {reply.status.host}"
+                    )
+                elif reply.status.run is None:
+                    obstacle = "the run is starting"
+                else:
+                    is_blocked = True  # unless all machines can be reached
+                    _require_routes(args, reply)
+                    visitor.obstacle = ""
+                    return reply
+            except PeerError as error:
+                obstacle = str(error)
+
+            visitor.stage = "blocked" if is_blocked else "checking"
+            visitor.obstacle = f'it says "{obstacle}"' if is_blocked else ""
+
+            topic = exclusion.cause if exclusion else obstacle  # The remaining time alone is worth no new line.
+            if topic != last_topic:
+                logger.info(f"Waiting, until Ctrl-C: {obstacle}")
+            if last_run and not is_running:
+                log_local_copy(last_run)
+                last_run = None
+            last_topic = topic
+            time.sleep(RETRY_S)
+
+    def check_by_rehearsal(self, status: Status, settings: Table) -> None:
+        """Raise a ValueError unless train.py starts on this machine, with the run's software and dataset."""
+        run = read_run(status)
+        cfg = join_settings.to_config(settings)
+        compiling = ", and compiling the model" if cfg.train.compile else ""
+        logger.info(f"Checking whether this machine can join the run {run.name}{compiling}")
 
         try:
-            return train(machine, settings, reply.status.store_port)
-        except LeftOut:
-            logger.info("The run continues without this machine")
-            return False
-        except LacksMemory as error:
-            with _giving_up_if_refused(args, visitor, history):
-                has_waited = _wait_in_lobby_for_memory(args, settings, read_run(reply.status), visitor)
-            if not has_waited:
-                agent.count_failure(machine, str(error))
-            return False
-        except agent.GaveUp:
-            if reply.status.state == "starting" and not notes.read(Note.HAS_TRAINED):
-                raise _JointStartFailed from None
+            local = rehearse(settings, run, self.visitor.n_workers, meanwhile=lambda: self._tell_lobby(self.visitor))
+        except ValueError as error:
+            # The usual advice is to prepare a dataset, but only this machine's copy of the run's one will do.
+            lacks_dataset = not any(Path(cfg.data_dir).glob("*.bin"))
+            if lacks_dataset:
+                copying = admission.explain_copying(run, self.args.address, cfg.data_dir)
+                raise ValueError(f"{error}; to use the run's dataset, {copying}") from None
             raise
 
+        admission.require_same_program(local, run, status.commit, status.changes)
+        admission.require_same_corpus(local, run, self.args.address)
+        admission.require_disk_space(cfg, run)
 
-def _check_once_memory_allows(
-    args: argparse.Namespace, status: Status, settings: Table, *, visitor: Visitor, may_wait: bool
-) -> None:
-    """Raise a ValueError unless this machine passes its check. With may_wait, a lack of GPU memory only delays that."""
-    visitor.stage = "checking"
-    while True:
+    def _tell_lobby(self, visitor: Visitor) -> None:
+        """Tell the lobby how this machine stands, if it can be reached. wait_for_run() reports what is in the way."""
+        with suppress(PeerError):
+            visit(self.args.address, self.args.port, visitor, key=self.args.key)
+
+    @contextmanager
+    def _giving_up_if_refused(self, history: History) -> Generator[None]:
+        """Treat a refusal as one more failure of this machine's workers, and not as invalid input."""
         try:
-            return check_by_rehearsal(args, status, settings, visitor=visitor)
-        except LacksMemory:
-            if not may_wait:
-                raise
-        _wait_in_lobby_for_memory(args, settings, read_run(status), visitor)
+            yield
+        except ValueError as error:
+            self.report_refusal(error)
+            history.log_result()
+            logger.error(f"Giving up, as this machine no longer passes its check: {error}")
+            raise agent.GaveUp(1) from None
 
-
-def _wait_in_lobby_for_memory(args: argparse.Namespace, settings: Table, run: RunFacts, visitor: Visitor) -> bool:
-    """Wait for GPU memory as a blocked visitor, for which nobody waits. Return whether that was needed."""
-
-    def report(obstacle: str) -> None:
-        _stay_in_lobby(args, visitor.model_copy(update={"stage": "blocked", "obstacle": obstacle}))
-
-    return wait_for_memory(settings, run, visitor.n_workers, report=report)
-
-
-def wait_for_run(args: argparse.Namespace, visitor: Visitor, *, log_dir: Path) -> Visit:
-    """Ask the first machine until it describes its run, and say what is in the way meanwhile.
-
-    Args:
-        visitor: waits in the first machine's lobby. An obstacle changes its stage.
-        log_dir: may hold an earlier state of the run, which is described while the first machine cannot be reached.
-    """
-    last_topic = ""
-    last_run = find_last_run(log_dir)
-    while True:
-        require_other_machine(args)
-        is_blocked = False
-        is_running = False
-        exclusion = None
-        try:
-            reply = visit(args.address, args.port, visitor, key=args.key)
-            is_running = reply.status.state != "finished"
-            if not is_running:
-                obstacle = "the run has finished, and sends its model here if the first machine repeats its command"
-            elif exclusion := reply.status.exclusion:
-                order = format_order(format_command(args, "status"), "--let-in", reply.status.given_name)
-                obstacle = (
-                    f"this machine has to stay outside {exclusion.describe()}. "
-                    f"To end that wait, run {order} on {reply.status.host}"
-                )
-            elif reply.status.run is None:
-                obstacle = "the run is starting"
-            else:
-                is_blocked = True  # unless all machines can be reached
-                _require_routes(args, reply)
-                visitor.obstacle = ""
-                return reply
-        except PeerError as error:
-            obstacle = str(error)
-
-        visitor.stage = "blocked" if is_blocked else "checking"
-        visitor.obstacle = f'it says "{obstacle}"' if is_blocked else ""
-
-        topic = exclusion.cause if exclusion else obstacle  # The remaining time alone is worth no new line.
-        if topic != last_topic:
-            logger.info(f"Waiting, until Ctrl-C: {obstacle}")
-        if last_run and not is_running:
-            log_local_copy(last_run)
-            last_run = None
-        last_topic = topic
-        time.sleep(RETRY_S)
+    def report_refusal(self, error: ValueError) -> None:
+        """Tell the first machine why this one cannot join, if it listens."""
+        obstacle = f'it says "{printable(str(error))}"'
+        with suppress(ValueError, OSError):
+            self._tell_lobby(self.visitor.model_copy(update={"stage": "refused", "obstacle": obstacle}))
 
 
 def require_other_machine(args: argparse.Namespace) -> None:
     if args.config is not None and is_own_address(args.address):
         raise IsFirstMachine
-
-
-def _stay_in_lobby(args: argparse.Namespace, visitor: Visitor) -> None:
-    """Visit the first machine, so that it does not forget this one. A later visit reports whatever is in the way."""
-    with suppress(PeerError):
-        visit(args.address, args.port, visitor, key=args.key)
 
 
 def _require_routes(args: argparse.Namespace, reply: Visit) -> None:
@@ -319,47 +343,6 @@ def _require_usable_directory(cfg: Config, status: Status, *, command: str, is_o
     obstacle = adoption.find_obstacle(saved, hosted, is_offered=is_offered)
     if obstacle:
         raise ValueError(adoption.explain(obstacle, saved, hosted, run_dir=run_dir, command=command))
-
-
-def check_by_rehearsal(args: argparse.Namespace, status: Status, settings: Table, *, visitor: Visitor) -> None:
-    """Raise a ValueError unless train.py starts on this machine, with the run's software and dataset."""
-    run = read_run(status)
-    cfg = join_settings.to_config(settings)
-    compiling = ", and compiling the model" if cfg.train.compile else ""
-    logger.info(f"Checking whether this machine can join the run {run.name}{compiling}")
-
-    try:
-        local = rehearse(settings, run, visitor.n_workers, meanwhile=lambda: _stay_in_lobby(args, visitor))
-    except ValueError as error:
-        # The usual advice is to prepare a dataset, but only this machine's copy of the run's one will do.
-        lacks_dataset = not any(Path(cfg.data_dir).glob("*.bin"))
-        if lacks_dataset:
-            copying = admission.explain_copying(run, args.address, cfg.data_dir)
-            raise ValueError(f"{error}; to use the run's dataset, {copying}") from None
-        raise
-
-    admission.require_same_program(local, run, status.commit, status.changes)
-    admission.require_same_corpus(local, run, args.address)
-    admission.require_disk_space(cfg, run)
-
-
-@contextmanager
-def _giving_up_if_refused(args: argparse.Namespace, visitor: Visitor, history: History) -> Generator[None]:
-    """Treat a refusal as one more failure of this machine's workers, and not as invalid input."""
-    try:
-        yield
-    except ValueError as error:
-        report_refusal(args, visitor, error)
-        history.log_result()
-        logger.error(f"Giving up, as this machine no longer passes its check: {error}")
-        raise agent.GaveUp(1) from None
-
-
-def report_refusal(args: argparse.Namespace, visitor: Visitor, error: ValueError) -> None:
-    """Tell the first machine why this one cannot join, if it listens."""
-    refused = visitor.model_copy(update={"stage": "refused", "obstacle": f'it says "{printable(str(error))}"'})
-    with suppress(PeerError, ValueError, OSError):
-        visit(args.address, args.port, refused, key=args.key)
 
 
 def format_command(args: argparse.Namespace, name: str = "join") -> str:
