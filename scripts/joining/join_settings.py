@@ -107,19 +107,17 @@ def settings_of_newcomer(shared: Table, local: Mapping[str, object]) -> Table:
     return changed(shared_part(shared), {**local, "log.wandb_log": False})
 
 
-def settings_of_rehearsal(
-    settings: Table, run: RunFacts, n_workers: int, *, has_gpus: bool = True, takes_step: bool = False
-) -> Table:
+def settings_of_rehearsal(settings: Table, run: RunFacts, n_workers: int, *, has_gpus: bool, takes_step: bool) -> Table:
     """Return the settings with which a machine alone starts as it would in the run.
 
-    They are for one of its workers. With train.compile or takes_step they are for all, and evaluate after one step.
+    They are for one of its workers. With takes_step they are for all, and evaluate after one step.
     """
     cfg = to_config(settings)
     batch_size = max(1, cfg.train.global_batch_size // (len(run.addresses) + n_workers))
     sizes = {f"{'train' if key == 'context_length' else 'model'}.{key}": size for key, size in run.sizes.items()}
     alone = ["init_from", "checkpoint", "train.island_size", "train.shares", "train.topology", "train.comm_dtype"]
     changes = {**sizes, **dict.fromkeys(alone), "in_memory": False, "log.wandb_log": False}
-    if not cfg.train.compile and not takes_step:
+    if not takes_step:
         return changed(settings, {**changes, "train.global_batch_size": batch_size})
 
     # The graphs serve any batch size. A GPU's kernels are tuned for the first one, but a CPU would only lose time.
