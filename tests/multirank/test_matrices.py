@@ -170,7 +170,7 @@ def start_muon_run(island_size):
     n_islands = dist.get_world_size() // island_size
     model = DecentDP(make_net(), mixed_period(n_islands), comm_dtype="bfloat16", fragments=2, island_size=island_size)
     optimizer = make_muon(model)
-    model.average_also(optimizer.first_moments, MOMENTS_EVERY, exact=False)
+    model.average_also(optimizer.first_moments, MOMENTS_EVERY)
     model.attach(optimizer)
     return model, optimizer
 
