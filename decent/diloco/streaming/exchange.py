@@ -39,8 +39,7 @@ from decent.topology import build_topology, consecutive_ranks
 from decent.transport.background import Instant, Thread
 from decent.transport.channel import Channel, Handshake, Swap
 from decent.transport.host_memory import choose_background, download
-from decent.transport.link_speed import Sent, Timing
-from decent.transport.overlapped import OverlappedExchange
+from decent.transport.overlapped import OverlappedExchange, Sent, Timing
 
 # On a GPU a chunk launches about 100 kernels, and CUDA queues about 1,000 behind a message that has not arrived.
 _MAX_CHUNKS_ON_CPUS = 32
