@@ -40,7 +40,6 @@ from decent.diloco.blocking import BlockingMean
 from decent.diloco.mean import Change, MeanChange
 from decent.diloco.rates import OuterRates
 from decent.diloco.state import OuterState
-from decent.diloco.streaming.exchange import FragmentExchange
 from decent.diloco.streaming.stream import StreamingMean
 from decent.ranks.connection import Connection
 from decent.ranks.waiting import mark
@@ -216,18 +215,8 @@ class DiLoCo(Replica):
         self._form_islands(args.island_size, find_unused_parameters=args.find_unused_parameters)
         if args.island_size == 1:  # If the module is already wrapped in DDP, the ranks of that DDP form an island.
             self.island_size = size_of_ddp_groups(self.module)
-
-        exchange = FragmentExchange(self._device, self.island_size, self._timeout_s)
-        exchange.weigh(self.weights)
-        self._averager.open_connections(exchange.connect)
-        return StreamingMean(
-            exchange,
-            self._outer,
-            args.fragments,
-            traffic=self.traffic,
-            timeout_s=self._timeout_s,
-            connection=connection,
-        )
+            args = args._replace(island_size=self.island_size)
+        return StreamingMean(self._outer, self._averager, args, traffic=self.traffic, connection=connection)
 
     def _start_from_loaded_weights(self) -> None:
         """Set z to the ranks' mean parameters, since the loop may have loaded weights after wrapping. A collective."""

@@ -5,11 +5,11 @@ during an exchange: some survivors have then applied that fragment, and the othe
 """
 
 from collections.abc import Sequence
-from typing import Literal
 
 import torch
 
 from decent.backend import InFlight, Traffic
+from decent.diloco.arguments import Arguments
 from decent.diloco.mean import Change, MeanChange
 from decent.diloco.rates import OuterRates, default_outer_rates
 from decent.diloco.state import OuterState, restore_
@@ -18,6 +18,7 @@ from decent.ranks.collectives import synchronize_
 from decent.ranks.connection import Connection
 from decent.ranks.detection.liveness import blame_all
 from decent.ranks.world import World
+from decent.replica.averager import Averager
 from decent.transport.background import Instant
 from decent.transport.tuner import Tuner
 
@@ -28,29 +29,24 @@ class StreamingMean(MeanChange):
     """Averages one fragment per step. Creating it is a collective.
 
     Args:
-        exchange: has its weights, and is connected.
         traffic: counts what the steps send.
         connection: the slowest one between the nodes, if it has been measured.
     """
 
     def __init__(
-        self,
-        exchange: FragmentExchange,
-        outer: OuterState,
-        fragments: int | Literal["auto"],
-        *,
-        traffic: Traffic,
-        timeout_s: float | None,
-        connection: Connection | None = None,
+        self, outer: OuterState, averager: Averager, args: Arguments, *, traffic: Traffic, connection: Connection | None
     ) -> None:
-        self.exchange = exchange
+        self.exchange = FragmentExchange(averager.device, args.island_size, averager.timeout_s)
+        self.exchange.weigh(averager.weights)
+        averager.open_connections(self.exchange.connect)
         self._outer = outer
         self.follow_layout()
 
-        if fragments == "auto" and exchange.n_workers == 1:
+        fragments = args.fragments
+        if fragments == "auto" and self.exchange.n_workers == 1:
             fragments = 1
-        self.tuner = Tuner(exchange, fragments, timeout_s, connection=connection)
-        exchange.traffic = traffic  # Count from here on, without the traffic of connecting.
+        self.tuner = Tuner(self.exchange, fragments, averager.timeout_s, connection=connection)
+        self.exchange.traffic = traffic  # Count from here on, without the traffic of connecting.
 
     @property
     def fragments(self) -> int | None:
