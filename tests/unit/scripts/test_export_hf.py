@@ -15,6 +15,7 @@ from data.tokenizer import gpt2_encoding
 from data.vocabulary import keep_encoding, read_encoding
 from model import GPT
 from scripts import export_hf
+from scripts.load_model import LoadedModel
 from tests.support.models import save_model
 from tests.support.vocabularies import byte_pairs
 
@@ -54,14 +55,14 @@ def test_change_late_in_the_context_is_not_exported(tmp_path):
     is_late = torch.arange(200)[:, None] >= 199
     gpt.h[0].attn.register_forward_hook(lambda _, __, y: y + is_late[: y.shape[1]] * torch.arange(8))
     with pytest.raises(ValueError, match="different logits, first at position 199"):
-        export_hf.write_model(gpt, gpt2_encoding(4096), tmp_path)
+        export_hf.write_model(LoadedModel(gpt, gpt2_encoding(4096), description=""), tmp_path)
 
 
 def test_change_at_the_end_of_a_document_is_not_exported(tmp_path):
     gpt = save_model(tmp_path / "best_model.pth")
     gpt.wte.register_forward_hook(lambda _, ids, x: x * (ids[0] != 50256)[..., None])
     with pytest.raises(ValueError, match="different logits"):
-        export_hf.write_model(gpt, gpt2_encoding(), tmp_path)
+        export_hf.write_model(LoadedModel(gpt, gpt2_encoding(), description=""), tmp_path)
 
 
 def narrow_mlp(gpt):
@@ -81,7 +82,7 @@ def test_other_parameters_than_gpt2s_are_not_exported(tmp_path, change, message)
     gpt = save_model(tmp_path / "best_model.pth", vocab_size=4096)
     change(gpt)
     with pytest.raises(ValueError, match=message):
-        export_hf.write_model(gpt, gpt2_encoding(4096), tmp_path)
+        export_hf.write_model(LoadedModel(gpt, gpt2_encoding(4096), description=""), tmp_path)
 
 
 @pytest.mark.parametrize(
