@@ -52,17 +52,16 @@ def make_table(runs: list[RunFiles]) -> list[Row]:
     time_column = _HOURS if max(times_s, default=0) >= _HOURS.unit_s else _MINUTES
     differences = dict(zip(runs, list_differences(runs), strict=True))
 
-    rows = [_make_row(name_directory(run), [run], time_column) for run in runs]
-    cells = [_format_settings([differences[run]]) for run in runs]
-
+    runs_by_row = [[run] for run in runs]
     for seeds in group_seeds(runs):
         late = set(list_late(seeds))
         averaged = [run for run in seeds if run not in late]
         if len(averaged) > 1:
-            rows.append(_make_row(_name_mean(averaged), averaged, time_column))
-            cells.append(_format_settings([differences[run] for run in averaged], is_mixed=has_mixed_code(averaged)))
+            runs_by_row.append(averaged)
+    rows = [_make_row(row_runs, time_column) for row_runs in runs_by_row]
 
     # This column comes last, because users' scripts count the others.
+    cells = [_format_settings(row_runs, differences) for row_runs in runs_by_row]
     if any(cells):
         for row, cell in zip(rows, cells, strict=True):
             row["settings"] = cell
@@ -77,12 +76,9 @@ def _name_mean(runs: list[RunFiles]) -> str:
     return f"mean (sd) of {prefix}*, {len(names)} runs" if prefix and len(listed) > _NAME_CHARACTERS else listed
 
 
-def _format_settings(by_run: list[Settings], *, is_mixed: bool = False) -> str:
-    """Return the settings that all runs of a row share, apart from the method, and those that only some have.
-
-    Args:
-        is_mixed: whether the runs' code differs.
-    """
+def _format_settings(runs: list[RunFiles], differences: dict[RunFiles, Settings]) -> str:
+    """Return the settings that all runs of a row share, apart from the method, and those that only some have."""
+    by_run = [differences[run] for run in runs]
     shared = select_shared(by_run)
     parts = [shorten_name(format_setting(key, shared[key])) for key in shared if key not in _IN_METHOD_COLUMN]
 
@@ -92,12 +88,12 @@ def _format_settings(by_run: list[Settings], *, is_mixed: bool = False) -> str:
         if values:
             parts.append(f"{shorten_name(format_setting(key, values[0]))} in {len(values)} of {len(by_run)}")
 
-    if is_mixed:
+    if has_mixed_code(runs):
         parts.append("mixed code")
     return ", ".join(parts)
 
 
-def _make_row(name: str, runs: list[RunFiles], time_column: _TimeColumn) -> Row:
+def _make_row(runs: list[RunFiles], time_column: _TimeColumn) -> Row:
     """Return the row of one run, or of the mean of several at the latest step at which all have been evaluated."""
     steps_by_run = [{int(evaluation["step"]) for evaluation in run.evaluations} for run in runs]
     common_steps = set.intersection(*steps_by_run)
@@ -111,7 +107,7 @@ def _make_row(name: str, runs: list[RunFiles], time_column: _TimeColumn) -> Row:
     times = [result.time_s / time_column.unit_s for result in results if result.time_s]
 
     return {
-        "run": shorten_name(name),
+        "run": shorten_name(name_directory(runs[0]) if len(runs) == 1 else _name_mean(runs)),
         "method": f"streaming {method}" if config.get("train.streaming") else method,
         "steps": f"{step:,} of {n_steps:,}" if step < n_steps else f"{step:,}",
         "last val loss": _format_mean([result.last_loss for result in results], ".4f"),
