@@ -1,10 +1,10 @@
 """The reports of ranks that leave a run, and the cause of a failure that follows from them. Nothing here waits.
 
-The failure detector in liveness.py collects the reports, and takes one copy of them for each conclusion.
+The failure detector in liveness.py collects the reports, and draws each conclusion from one snapshot of them.
 """
 
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import StrEnum, auto
 from typing import NamedTuple, Self
 
@@ -61,12 +61,12 @@ class Evidence:
 
     rank: int
     peers: Collection[int]  # all other ranks
-    reports: Mapping[int, Report]  # of peers, by rank
-    own_report: Report | None
-    was_first_to_report: bool
-    communication_step: int  # the last step in which this rank has communicated
+    reports: Mapping[int, Report] = field(default_factory=dict)  # of peers, by rank
+    own_report: Report | None = None
+    was_first_to_report: bool = False
+    communication_step: int = 0  # the last step in which this rank has communicated
     silence_limit_s: float
-    name_of_machine: Callable[[int], str] | None  # of a rank, if messages should give it
+    name_of_machine: Callable[[int], str] | None = None  # of a rank, if messages should give it
 
     def reports_of(self, *reasons: ExitReason) -> dict[int, Report]:
         """Return the reports that give one of these reasons, in the order of the ranks."""

@@ -19,6 +19,7 @@ import time
 import traceback
 from collections.abc import Callable, Generator, Iterable, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import replace
 from functools import partial
 from itertools import count
 from typing import NamedTuple
@@ -82,23 +83,18 @@ class Liveness:
         global _current
         self.step = 0  # the last step whose gradients were computed in this process, for error messages
         self.machine_names = machine_names
-        self._name_of_machine: Callable[[int], str] | None = None  # of a rank, if error messages should give it
-        if len(set(machine_names)) > 1:
-            self._name_of_machine = machine_names.__getitem__
-
-        self._rank = rank
-        self._peers = set(range(world_size)) - {rank}
-        self._reports: dict[int, Report] = {}
-        self._reports_changed = threading.Condition()  # guards _reports and _own_report
-        self._own_report: Report | None = None
-        self._was_first_to_report = False
         self._is_watching = True
-        self._communication_step = 0
-        self._silence_limit_s = silence_limit_s or LINK_S
+
+        # The evidence is immutable, so any thread may read it. Only a thread that holds the condition replaces it.
+        self._reports_changed = threading.Condition()
+        peers = set(range(world_size)) - {rank}
+        self._evidence = Evidence(rank=rank, peers=peers, silence_limit_s=silence_limit_s or LINK_S)
+        if len(set(machine_names)) > 1:
+            self.name_machines(machine_names.__getitem__)
 
         store = dist.PrefixStore(f"liveness_{next(_instance_numbers)}", store)
         ask_all_ranks = partial(ask_all, store, rank, world_size)
-        self._links = Links(rank, world_size, ask_all_ranks, silence_limit_s=self._silence_limit_s)
+        self._links = Links(rank, world_size, ask_all_ranks, silence_limit_s=self._evidence.silence_limit_s)
         self.noticeboard = noticeboard.Noticeboard(self._links.send)
         abort_waits(None)
         start_daemon(self._watch_links, name="liveness")
@@ -106,7 +102,8 @@ class Liveness:
 
     def name_machines(self, name_of_machine: Callable[[int], str]) -> None:
         """Make error messages give these names of the ranks' machines from now on, even if there is only one."""
-        self._name_of_machine = name_of_machine
+        with self._reports_changed:
+            self._evidence = replace(self._evidence, name_of_machine=name_of_machine)
 
     def watch_nccl(self) -> None:
         """Also end the run if NCCL fails or times out on this rank, and no lost rank explains that.
@@ -118,12 +115,13 @@ class Liveness:
     def stop_watching(self) -> None:
         """Leave the run. Unless an error was reported, the other ranks learn that this one has finished."""
         self._is_watching = False
-        self._report(Report.finished(self._communication_step))
+        self._report(Report.finished(self._evidence.communication_step))
         self._links.close()
 
         # The other ranks now disconnect, so an exchange in flight would never end.
-        has_failed = self._own_report is not None and self._own_report.reason is not ExitReason.FINISHED
-        if has_failed and self._peers:
+        own_report = self._evidence.own_report
+        has_failed = own_report is not None and own_report.reason is not ExitReason.FINISHED
+        if has_failed and self._evidence.peers:
             abort_waits("this rank has failed")
 
     @contextmanager
@@ -156,17 +154,18 @@ class Liveness:
     def communicates_in(self, step: int) -> None:
         """Note the step of a backend's communication. It fails at once if a rank has finished before that step."""
         with self._reports_changed:
-            self._communication_step = max(self._communication_step, step)
+            if step > self._evidence.communication_step:
+                self._evidence = replace(self._evidence, communication_step=step)
             self._abort_if_outrunning()
 
     def ended(self) -> str:
         """Return which ranks have reported an error of their own, and the errors. "" means none."""
-        return self._copy_evidence().describe_own_errors()
+        return self._evidence.describe_own_errors()
 
     def peer_loss_is_not_finite(self) -> bool:
         """Return whether the failure that interrupted this rank began with a NaN or infinite loss elsewhere."""
         self._wait_for_cause()
-        return bool(self._copy_evidence().reports_of(ExitReason.NON_FINITE_LOSS))
+        return bool(self._evidence.reports_of(ExitReason.NON_FINITE_LOSS))
 
     def collect_reports(self) -> dict[int, Report]:
         """Return this rank's report of a failure, and those of all others that answer within twice TIMEOUT_S.
@@ -174,14 +173,15 @@ class Liveness:
         They first get the time to find the same failure themselves, since a rank on a GPU reads its losses only at a
         check. Then a repeated report interrupts the rest. They could not answer over a closed link.
         """
-        assert self._own_report is not None, "report_own_error() comes first"
+        own_report = self._evidence.own_report
+        assert own_report is not None, "report_own_error() comes first"
 
         with self._reports_changed:
             have_failed_alike = self._reports_changed.wait_for(self._all_have_reported, self.TIMEOUT_S)
             if not have_failed_alike:
-                self._links.send(_format_report(self._own_report))
+                self._links.send(_format_report(own_report))
                 self._reports_changed.wait_for(self._all_have_reported, self.TIMEOUT_S)
-            return {**self._reports, self._rank: self._own_report}
+            return {**self._evidence.reports, self._evidence.rank: own_report}
 
     def _watch_links(self) -> None:
         for event in self._links.events():
@@ -195,13 +195,15 @@ class Liveness:
                 report = _parse_report(event.line)
 
             with self._reports_changed:
-                is_repeated = event.rank in self._reports
-                reason = self._reports.setdefault(event.rank, report).reason  # A rank's first report stands.
+                is_repeated = event.rank in self._evidence.reports
+                if not is_repeated:  # A rank's first report stands.
+                    self._evidence = replace(self._evidence, reports={**self._evidence.reports, event.rank: report})
+                reason = self._evidence.reports[event.rank].reason
 
                 # A rank with an error of its own keeps its link open while it helps to finish a checkpoint.
                 has_left = reason is ExitReason.PEER_FAILURE or is_repeated or isinstance(event, Closed)
                 if self._is_watching and has_left and reason is not ExitReason.FINISHED:
-                    abort_waits(self._copy_evidence().known_cause() or "another rank has stopped waiting")
+                    abort_waits(self._evidence.known_cause() or "another rank has stopped waiting")
                     groups.disconnect_groups()
                 self._abort_if_outrunning()
                 self._reports_changed.notify_all()
@@ -216,33 +218,33 @@ class Liveness:
 
         with self._reports_changed:
             # NCCL may notice a silent node long before its link ends.
-            self._reports_changed.wait_for(lambda: self._reports, self._silence_limit_s + self.TIMEOUT_S)
-            evidence = self._copy_evidence()
+            timeout_s = self._evidence.silence_limit_s + self.TIMEOUT_S
+            self._reports_changed.wait_for(lambda: self._evidence.reports, timeout_s)
+            evidence = self._evidence
             has_other_cause = evidence.known_cause() or evidence.reports_of(ExitReason.FINISHED)
-            if has_other_cause or self._own_report is not None:
+            if has_other_cause or evidence.own_report is not None:
                 return
 
         # After such an error, torch may block the training thread in its next call, so this thread has to report it.
-        logger.error(evidence.describe_nccl_errors({self._rank: nccl_error}))
+        logger.error(evidence.describe_nccl_errors({evidence.rank: nccl_error}))
         self._report(Report(ExitReason.PEER_FAILURE, nccl_error=nccl_error))
         abort_waits("NCCL has failed")
 
     def _abort_if_outrunning(self) -> None:
-        evidence = self._copy_evidence()
-        left_early = evidence.find_early_finishers()
+        left_early = self._evidence.find_early_finishers()
         if left_early and self._is_watching and not waits_are_aborted():
-            abort_waits(evidence.describe_finished(left_early))
+            abort_waits(self._evidence.describe_finished(left_early))
 
     def _report(self, report: Report) -> None:
         with self._reports_changed:
-            if self._own_report is None:
-                self._own_report = report
-                self._was_first_to_report = not self._reports
+            if self._evidence.own_report is None:
+                is_first = not self._evidence.reports
+                self._evidence = replace(self._evidence, own_report=report, was_first_to_report=is_first)
                 self._links.send(_format_report(report))
 
     def _classify(self, error: BaseException, read_loss_history: Callable[[], LossHistory]) -> Report:
         if isinstance(error, SystemExit) and not error.code:
-            return Report.finished(self._communication_step)
+            return Report.finished(self._evidence.communication_step)
         if isinstance(error, SetupError):
             return Report(ExitReason.INVALID_INPUT, str(error), error.rank)
 
@@ -251,7 +253,7 @@ class Liveness:
         if isinstance(error, NonFiniteLoss):
             return report_with_losses(ExitReason.NON_FINITE_LOSS, first_line(error))
         if isinstance(error, Exception) and self._is_caused_by_peer(error):
-            lost_ranks = self._copy_evidence().describe_losses()
+            lost_ranks = self._evidence.describe_losses()
             return report_with_losses(ExitReason.PEER_FAILURE, lost_ranks, nccl_error=find_nccl_error(error))
         return Report(ExitReason.ERROR, first_line(error))
 
@@ -259,14 +261,14 @@ class Liveness:
         if is_communication_error(error) and not _may_be_a_wrong_call(error):
             return True
 
-        if type(error) is not RuntimeError or not self._peers:
+        if type(error) is not RuntimeError or not self._evidence.peers:
             return False
-        if self._own_report is not None:
-            return self._own_report.reason is ExitReason.PEER_FAILURE
+        if own_report := self._evidence.own_report:
+            return own_report.reason is ExitReason.PEER_FAILURE
 
         # gloo raises a plain RuntimeError for a closed connection too. Attribute that to a rank that has just left.
         def rank_has_left() -> bool:
-            return waits_are_aborted() or (is_communication_error(error) and bool(self._reports))
+            return waits_are_aborted() or (is_communication_error(error) and bool(self._evidence.reports))
 
         with self._reports_changed:
             return self._reports_changed.wait_for(rank_has_left, SETTLE_S)
@@ -276,34 +278,20 @@ class Liveness:
         self._wait_for_cause()
 
         step = max(self.step, getattr(error, "step", 0))
-        return diagnose(self._copy_evidence(), error, step)
+        return diagnose(self._evidence, error, step)
 
     def _wait_for_cause(self) -> None:
         """Wait until it is known which ranks are the cause of a failure, for at most TIMEOUT_S."""
 
         def is_cause_known() -> bool:
-            return self._all_have_reported() or bool(self._copy_evidence().known_cause())
+            return self._all_have_reported() or bool(self._evidence.known_cause())
 
         with self._reports_changed:
             self._reports_changed.wait_for(is_cause_known, self.TIMEOUT_S)
             self._reports_changed.wait_for(self._all_have_reported, SETTLE_S)
 
     def _all_have_reported(self) -> bool:
-        return self._reports.keys() == self._peers
-
-    def _copy_evidence(self) -> Evidence:
-        """Return what is known now. The watching thread may add a report at any time."""
-        with self._reports_changed:
-            return Evidence(
-                rank=self._rank,
-                peers=self._peers,
-                reports=dict(self._reports),
-                own_report=self._own_report,
-                was_first_to_report=self._was_first_to_report,
-                communication_step=self._communication_step,
-                silence_limit_s=self._silence_limit_s,
-                name_of_machine=self._name_of_machine,
-            )
+        return self._evidence.reports.keys() == set(self._evidence.peers)
 
 
 def _format_report(report: Report) -> bytes:
@@ -325,7 +313,7 @@ def find_noticeboard() -> noticeboard.Noticeboard | None:
 
 def on_machines(ranks: Iterable[int]) -> str:
     """Return " on " and the names of these ranks' machines, for a message about them. On one machine, return ""."""
-    return _current._copy_evidence().where(ranks) if _current else ""
+    return _current._evidence.where(ranks) if _current else ""
 
 
 def is_communication_error(error: Exception) -> bool:
