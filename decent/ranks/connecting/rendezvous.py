@@ -86,12 +86,6 @@ class Greeting(NamedTuple):
     machine_name: str = ""
 
 
-class Agreement(NamedTuple):
-    transport: Transport  # the same on all ranks
-    node_ranks: range  # the ranks on this node
-    machine_names: tuple[str, ...]  # by rank
-
-
 @contextmanager
 def connected(
     world: Placement, timeout_s: float | None, *, may_use_subgroups: bool = True, needs_job_gpus: bool = False
@@ -110,7 +104,8 @@ def connected(
         store = _open_store(world, timeout_s)
         ask_all_ranks = partial(ask_all, store, world.rank, world.world_size)
         with noting_failure(store, world.rank, world.world_size):
-            transport, node_ranks, machine_names = greet(world, ask_all_ranks, needs_job_gpus=needs_job_gpus)
+            greetings = greet(world, ask_all_ranks, needs_job_gpus=needs_job_gpus)
+            transport = choose_transport(greetings, has_other_nodes=world.has_other_nodes)
     world = replace(world, transport=transport)
 
     with noting_failure(store, world.rank, world.world_size):
@@ -120,12 +115,13 @@ def connected(
         settings |= nccl_settings(has_concurrent_groups=has_concurrent_groups) | _nccl_error_handling()
         flight_recorder.dump_on_request(world.rank)
 
+    machine_names = tuple(greeting.machine_name for greeting in greetings)
     with _environment(settings), world.as_current():
         liveness = Liveness(world.rank, world.world_size, store, silence_limit(world), machine_names=machine_names)
         has_succeeded = False
         try:
             with liveness.blame_missing_ranks():
-                _open_default_group(world, store, timeout_s, node_ranks)
+                _open_default_group(world, store, timeout_s, find_node(greetings, world.rank))
                 if world.device.type == "cuda" and world.world_size > 1:
                     liveness.watch_nccl()
                 yield liveness
@@ -209,16 +205,13 @@ def _loopback_store(world: Placement, port: int, timeout: timedelta) -> dist.Sto
     return _loopback_stores[port]
 
 
-def greet(world: Placement, ask_all_ranks: AskAll, *, needs_job_gpus: bool = False) -> Agreement:
-    """Return how the ranks will communicate, or raise an error on all if they cannot. A collective."""
+def greet(world: Placement, ask_all_ranks: AskAll, *, needs_job_gpus: bool = False) -> list[Greeting]:
+    """Return every rank's greeting, or raise an error on all ranks if they are not compatible. A collective."""
     local = _introduce(world, needs_job_gpus=needs_job_gpus)
     greetings = [Greeting(*fields[: len(local)]) for fields in ask_all_ranks("device", local)]
 
     require_compatible(greetings)
-    transport = choose_transport(greetings, has_other_nodes=world.has_other_nodes)
-
-    machine_names = tuple(greeting.machine_name for greeting in greetings)
-    return Agreement(transport, find_node(greetings, world.rank), machine_names)
+    return greetings
 
 
 def require_compatible(greetings: Sequence[Greeting]) -> None:
