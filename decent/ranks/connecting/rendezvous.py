@@ -370,8 +370,9 @@ def _environment(variables: dict[str, str]) -> Generator[None]:
 
 
 def _open_default_group(world: Placement, store: dist.Store, timeout_s: float | None, node_ranks: range) -> None:
+    groups.set_node_ranks(node_ranks)
     try:
-        groups.open_default_group(world, store, timeout_s=timeout_s, node_ranks=node_ranks)
+        groups.open_default_group(world, store, timeout_s)
     except RuntimeError as error:
         if world.has_other_nodes and is_communication_error(error):
             raise PeerError(f"{first_line(error)}; {network.NETWORK_ADVICE}") from error
