@@ -7,10 +7,9 @@ one that prints. So each rank reads the cause, reports it, and then waits for th
 
 import os
 import sys
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import contextmanager, suppress
 from datetime import timedelta
-from typing import NamedTuple
 
 import torch.distributed as dist
 
@@ -20,24 +19,23 @@ from decent.ranks.networking.store import call_store
 TIMEOUT_S: float = 10  # A rank that has died, or that runs an earlier version, never confirms the cause.
 _STDERR_FD = 2
 
-
-class _FailedStart(NamedTuple):
-    store: dist.Store
-    rank: int
-    world_size: int
-
-
-_failed_start: _FailedStart | None = None  # until leave_together()
+_confirm_cause: Callable[[], None] | None = None  # after a failed start, until leave_together()
 
 
 @contextmanager
 def noting_failure(store: dist.Store, rank: int, world_size: int) -> Generator[None]:
     """Prepare `leave_together` if the block raises an error that all ranks derive from the store."""
-    global _failed_start
+    global _confirm_cause
+
+    def confirm_and_wait() -> None:
+        keys = [f"has_cause/{peer}" for peer in range(world_size)]
+        store.set(keys[rank], "")
+        store.wait(keys, timedelta(seconds=0.9 * TIMEOUT_S))  # This ends first, so that no thread is left behind.
+
     try:
         yield
     except SetupError, UnreachableError:
-        _failed_start = _FailedStart(store, rank, world_size)
+        _confirm_cause = confirm_and_wait
         raise
 
 
@@ -46,16 +44,11 @@ def leave_together() -> None:
 
     A collective after an error in `noting_failure`. Otherwise it does nothing.
     """
-    global _failed_start
-    if _failed_start is None:
+    global _confirm_cause
+    if _confirm_cause is None:
         return
-    store, rank, world_size = _failed_start
-    _failed_start = None
-
-    def confirm_and_wait() -> None:
-        keys = [f"has_cause/{peer}" for peer in range(world_size)]
-        store.set(keys[rank], "")
-        store.wait(keys, timedelta(seconds=0.9 * TIMEOUT_S))  # This ends first, so that no thread is left behind.
+    confirm_and_wait = _confirm_cause
+    _confirm_cause = None
 
     # The store may end as soon as the last rank has confirmed. torch would log that with a C++ stack trace.
     with suppress(dist.DistError, OSError), _discarding_stderr():
