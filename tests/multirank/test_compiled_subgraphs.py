@@ -20,7 +20,7 @@ def count_subgraphs(*, is_flat):
     subgraphs = []
     module = GPT(ModelConfig(n_layers=4, n_heads=1, n_embd=160, vocab_size=4000), 4)  # The layers have 5 MB.
     if is_flat:
-        flatten_parameters(module)
+        flatten_parameters(list(module.parameters()))
 
     def backend(graph, inputs):
         subgraphs.append(graph)
