@@ -1,6 +1,7 @@
 """A single-process reference implementation of streaming DiLoCo, in the loop and the layout of decent/simulate.py."""
 
 from collections.abc import Callable, Sequence
+from unittest.mock import patch
 
 import torch
 from torch import Tensor, nn
@@ -9,15 +10,8 @@ from decent.codecs.facts import INT2_GROUP
 from decent.diloco.rates import default_outer_rates
 from decent.diloco.small import is_small
 from decent.diloco.streaming.int2 import TwoBits
-from decent.simulate import (
-    GossipEvery,
-    Mix,
-    flatten,
-    split_into_buffers,
-    stack_parameters,
-    train_with_mixers,
-    unflatten_,
-)
+from decent.simulate import GossipEvery, Mix, flatten, simulate, unflatten_
+from decent.topology import build_topology
 
 
 def simulate_streaming(
@@ -42,13 +36,12 @@ def simulate_streaming(
     # The weights are rounded to float32 as in DiLoCo, because that rounding can decide the sign of a mean near 0.
     weights = (batch_sizes / batch_sizes.sum()).float().double()
 
-    mixers = [
-        _streaming(buffer, weights, fragments, lr=lr, momentum=momentum, exempt_small=exempt_small)
-        for buffer in split_into_buffers(stack_parameters(modules), modules[0])
-    ]
-    train_with_mixers(
-        modules, optimizers, backward, mixers, n_steps=n_steps, clip=grad_norm_clip, island_size=island_size
-    )
+    def mixing(xs: Sequence[Tensor], *gossip_settings: object) -> Mix:
+        return _streaming(xs, weights, fragments, lr=lr, momentum=momentum, exempt_small=exempt_small)
+
+    islands = build_topology("complete", len(modules), len(modules), island_size)  # Its rounds are not used.
+    with patch("decent.simulate.mixing", mixing):
+        simulate(modules, optimizers, islands, backward, n_steps=n_steps, grad_norm_clip=grad_norm_clip)
 
 
 def _streaming(
