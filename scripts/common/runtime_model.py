@@ -161,6 +161,7 @@ def _sent_bytes(cluster: Cluster, work: Work, method: Method) -> float:
     return sent_bytes
 
 
+@cache  # Variants, and the points of a plot, repeat many simulations.
 def mean_step_s(cluster: Cluster, work: Work, method: Method) -> float:
     """Return the mean step time over all workers and at least 100 simulated steps. The result is deterministic."""
     rounds = plan_rounds(cluster.world_size, cluster.workers_per_node, method.island_size, method.topology)
