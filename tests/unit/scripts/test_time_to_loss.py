@@ -44,7 +44,10 @@ def test_range_that_includes_one_is_a_tie(loss, step_speedup, text):
     assert describe_speedup(loss, DDP, step_speedup) == text
 
 
-def test_step_time_is_that_of_predict(tmp_path, capsys):
+def test_step_time_is_that_of_predict(tmp_path, capsys, monkeypatch):
+    monkeypatch.setattr(predict, "draw", lambda *_: None)  # The plot takes most of the time.
+    monkeypatch.setattr(predict, "save_picture", lambda _, path: path)
+
     config = ROOT / "config/islands-gpt2-small.toml"
     assert predict.main([str(config), "--bandwidth=10gbit", f"--out={tmp_path}/a.png"]) == 0
     [row] = [line for line in capsys.readouterr().out.splitlines() if line.endswith("  as configured")]
