@@ -36,12 +36,12 @@ BOTH = ["small beside others", "large alone"]
 @pytest.mark.parametrize(
     ("arguments", "failing", "order", "code"),
     [
-        ("-m slow", "", BOTH, 0),
-        ("-m slow", "small", BOTH, 1),
-        ("-m slow -n 2", "large", BOTH, 1),
-        ("-m slow -k large", "", BOTH[1:], 0),
-        ("-m slow -k small", "", BOTH[:1], 0),
-        ("tests", "", [], 5),
+        ("-m slow", "", BOTH, 0),  # The other cases start one process instead of three, which is faster.
+        ("-m slow -n 1", "small", BOTH, 1),
+        ("-m slow -n 1", "large", BOTH, 1),
+        ("-m slow -n 1 -k large", "", BOTH[1:], 0),
+        ("-m slow -n 1 -k small", "", BOTH[:1], 0),
+        ("tests -n 1", "", [], 5),
     ],
 )
 def test_large_test_runs_alone_if_it_is_selected(tmp_path, arguments, failing, order, code):
@@ -55,6 +55,7 @@ def test_large_test_runs_alone_if_it_is_selected(tmp_path, arguments, failing, o
 
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     environment["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+    environment |= {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1", "PYTEST_PLUGINS": "xdist.plugin"}  # Others load slowly.
     environment["FAILING"] = failing
     command = ["bash", tmp_path / "scripts/test.sh", *arguments.split()]
     result = subprocess.run(command, env=environment, capture_output=True, text=True)
