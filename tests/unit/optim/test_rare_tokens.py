@@ -1,5 +1,7 @@
 """Momentum averaging must not give a rare token's embedding longer steps than its gradients call for."""
 
+import functools
+
 import pytest
 import torch
 from torch import nn
@@ -33,8 +35,9 @@ OPTIMIZERS = {
 }
 
 
-def train(new_optimizer, *, averages, signs=False):
-    """Return two workers' models and optimizers. Worker 0 sees the rare token once, and worker 1 never."""
+@functools.cache
+def train(new_optimizer, *, averages, signs):
+    """Return two workers' models and optimizers, which tests share. Only worker 0 sees the rare token, once."""
     torch.manual_seed(0)
     models = [nn.Sequential(nn.Embedding(16, 32), nn.Linear(32, 32, bias=False)) for _ in range(2)]
     optimizers = [new_optimizer(model) for model in models]
@@ -65,13 +68,13 @@ def test_worker_that_never_saw_a_token_takes_no_long_steps_for_it(name, signs):
         models, _ = train(OPTIMIZERS[name], **options)
         return models[1][0].weight[RARE_TOKEN].norm().item()
 
-    assert distance(averages=True, signs=signs) < 1.5 * distance(averages=False)
+    assert distance(averages=True, signs=signs) < 1.5 * distance(averages=False, signs=False)
 
 
 @pytest.mark.parametrize("name", OPTIMIZERS)
 def test_momentum_of_hidden_matrices_is_averaged(name):
     def disagreement(averages):
-        models, optimizers = train(OPTIMIZERS[name], averages=averages)
+        models, optimizers = train(OPTIMIZERS[name], averages=averages, signs=False)
         first, second = (o.state[model[1].weight]["exp_avg"] for model, o in zip(models, optimizers, strict=True))
         return (first - second).norm().item()
 
