@@ -116,7 +116,8 @@ class Disks:
                 change.apply_(entries)
 
         for name in sorted(entries):
-            is_orphan = "/" in name and dirname(name) not in entries
+            parent, _, _ = name.rpartition("/")
+            is_orphan = parent and parent not in entries
             if is_orphan:
                 del entries[name]
         return entries

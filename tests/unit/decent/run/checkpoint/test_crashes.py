@@ -33,8 +33,8 @@ HISTORIES = {  # the earlier saves
 }
 SAVES = {
     "scheduled": Save(10),
-    "stop": Save(9, is_stop=True),
     "stop without links": Save(9, is_stop=True, limits=Limits(has_links=False)),
+    "stop": Save(9, is_stop=True),
 }
 ROOMS = {  # in states, from the number in a directory's whole checkpoint
     "ample": None,
@@ -42,6 +42,7 @@ ROOMS = {  # in states, from the number in a directory's whole checkpoint
     "all but one fit": lambda n_states: n_states - 0.5,
     "one fits": lambda n_states: 1.5,
 }
+ORDERS = (False, True)  # whether the highest rank is the fastest
 
 
 class Case(NamedTuple):
@@ -64,10 +65,17 @@ class Case(NamedTuple):
             return self.save == "scheduled" and self.history != "emergency" and self.room != "one fits"
         return self.room != "one fits" or cluster.n_states_per_directory > 2
 
+    @property
+    def is_slow(self):
+        """Return True for every other case of gossip, as on a checkerboard. CI then has each save in one order."""
+        factors = (CLUSTERS, HISTORIES, SAVES, ROOMS, ORDERS)
+        positions = [list(values).index(value) for values, value in zip(factors, self, strict=True)]
+        return CLUSTERS[self.cluster].gossips and sum(positions) % 2 == 1
+
 
 ALL_CASES = [
     case
-    for case in itertools.starmap(Case, itertools.product(CLUSTERS, HISTORIES, SAVES, ROOMS, (False, True)))
+    for case in itertools.starmap(Case, itertools.product(CLUSTERS, HISTORIES, SAVES, ROOMS, ORDERS))
     if case.is_distinct
 ]
 # One for each way that a save can take.
@@ -84,7 +92,11 @@ MAIN_CASES = [
     Case("DDP on one disk", "whole", "scheduled", "all fit"),
     Case("DDP on two disks", "whole", "scheduled", "ample"),
 ]
-OTHER_CASES = [pytest.param(case, marks=pytest.mark.extended) for case in ALL_CASES if case not in MAIN_CASES]
+OTHER_CASES = [
+    pytest.param(case, marks=pytest.mark.slow if case.is_slow else pytest.mark.extended)
+    for case in ALL_CASES
+    if case not in MAIN_CASES
+]
 
 
 @pytest.fixture(scope="module")
