@@ -4,11 +4,13 @@ import contextlib
 import io
 import subprocess
 import sys
+from concurrent.futures import Executor, Future
 from unittest.mock import patch
 
 import pytest
 
 from data.openwebtext import prepare as openwebtext
+from data.prepare import pipeline
 from tests.support.launcher import ROOT
 
 
@@ -23,6 +25,27 @@ def run_main(*args, cwd="/", returncode=0):
     assert caught.value.code in ((0, 2) if returncode is None else (returncode,)), output
     assert caught.value.code == 0 or len(output.splitlines()) == 1 or "usage:" in output, output
     return output
+
+
+class _InlinePool(Executor):
+    """Does the work of the pipeline's worker processes in this one."""
+
+    def __init__(self, *, initargs, **_):
+        [self._context] = initargs
+
+    def submit(self, function, *args):
+        future = Future()
+        with patch.object(pipeline, "_worker", self._context, create=True):
+            try:
+                future.set_result(function(*args))
+            except Exception as error:
+                future.set_exception(error)
+        return future
+
+
+def without_workers():
+    """Return a context in which local files are prepared without forks, which take longer than a small corpus does."""
+    return patch.object(pipeline, "ProcessPoolExecutor", _InlinePool)
 
 
 def run_script(*args, corpus="openwebtext", returncode=0, prefix="", **options):

@@ -10,7 +10,7 @@ from data.labels import LineSample, list_labels, relate
 from data.meta import read_meta
 from decent.run.data_position import find_position
 from tests.support.launcher import ROOT
-from tests.unit.data.commands import run_main
+from tests.unit.data.commands import run_main, without_workers
 
 pytestmark = [
     pytest.mark.extended,
@@ -45,6 +45,7 @@ def relation(earlier_labels, *inputs):
 
 
 @pytest.mark.parametrize(("n_before", "n_after"), [(1, 2), (3, 4), (10, 11), (100, 101), (3, 300), (100, 70)])
+@without_workers()
 def test_other_number_of_files_is_the_same_input_after_an_unquoted_pattern(n_before, n_after):
     earlier = prepare("first", *write_files(n_before))
     assert len(earlier) <= 11

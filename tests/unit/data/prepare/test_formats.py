@@ -5,6 +5,7 @@ import re
 import tarfile
 import tempfile
 import zipfile
+from contextlib import nullcontext
 from pathlib import Path
 
 import numpy as np
@@ -13,7 +14,7 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from data.tokenizer import MARKER, gpt2_encoding
-from tests.unit.data.commands import run_main, run_script
+from tests.unit.data.commands import run_main, run_script, without_workers
 from tests.unit.data.text_formats import COMPRESSORS, SINGLE_WRITERS, WRITERS
 
 pytestmark = [
@@ -24,6 +25,9 @@ pytestmark = [
 PIECES = ["a", "mill", "é한", " ", '"', "\t", "\n", "\r\n", ",", ";", "|", "\\", "{", "[", "\u2028"]
 TEXTS = st.lists(st.sampled_from(PIECES), min_size=1, max_size=8).map("".join).filter(str.strip)
 SPLITS = st.fixed_dictionaries({name: st.lists(TEXTS, min_size=1, max_size=4) for name in ("train", "valid", "test")})
+
+# A worker process reads these, from all kinds of archives. The others differ only in their parser.
+READ_BY_WORKER = ("excel.csv", "rows.parquet", "rows.arrow")
 
 
 def as_documented(text, ending):
@@ -98,7 +102,9 @@ def test_prepare_gives_the_documents_in_their_splits_or_says_why_not(
             write_directory(directory, parts, ending=ending, packing=packing, readme=readme)
             arguments += [option, select(directory, layout, ending)]
 
-        output = run_main(*arguments, returncode=None)
+        with nullcontext() if ending in READ_BY_WORKER else without_workers():
+            output = run_main(*arguments, returncode=None)
+
         if is_one_input and layout != "directory":
             assert re.match("error: .*(named after splits|several rows)", output)
         elif output.startswith("error: "):
