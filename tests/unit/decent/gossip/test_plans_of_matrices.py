@@ -132,13 +132,17 @@ def test_only_a_group_that_fills_two_nodes_exchanges_as_two_nodes(node_size, isl
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("n", [1, 2, 3, 4])
-def test_plans_compute_every_round_of_groups(n):
+@pytest.mark.parametrize(("n", "stride"), [(1, 1), (2, 1), (3, 1), (4, 7), pytest.param(4, 1, marks=pytest.mark.slow)])
+def test_plans_compute_every_round_of_groups(n, stride):
+    """Most rounds move the mean, and must be refused. Of those, only one in `stride` is tried."""
     lists = [group for size in range(1, n + 1) for group in combinations(range(n), size)]
     rows = dict(zip(lists, [np.isin(range(n), group) / len(group) for group in lists], strict=True))
 
-    for groups in product(lists, repeat=n):
+    for index, groups in enumerate(product(lists, repeat=n)):
         w = np.array([rows[group] for group in groups])
         keeps_the_mean = np.abs(w.sum(0) - 1).max() < 1e-6
+        if not keeps_the_mean and index % stride:
+            continue
+
         for node_size in [size for size in range(1, n + 1) if n % size == 0] if keeps_the_mean else [n]:
             assert_computed_or_rightly_refused(groups, w, node_size=node_size)
