@@ -7,7 +7,6 @@ and forks the workers of every run.
                <-- 0, or a worker's exit code --
 """
 
-import atexit
 import gc
 import json
 import multiprocessing
@@ -102,12 +101,13 @@ def start_fork_servers(
 
 def serve() -> None:
     """Run the jobs that arrive on stdin, and reply to each on stdout."""
+    gc.disable()  # Imports create many objects and little garbage.
     from decent.ranks.networking.store import host_store  # The client side of this module does not need torch.
 
     for module in PRELOADED_MODULES:
         import_module(module)
     gc.freeze()  # Otherwise the first garbage collection in each worker copies all imported objects.
-    atexit.register(gc.unfreeze)  # Otherwise Triton reports its frozen objects as leaks.
+    gc.enable()
 
     fork = multiprocessing.get_context("fork")
     for line in sys.stdin:
@@ -136,3 +136,4 @@ def _run_job(job: Job) -> None:
 
 if __name__ == "__main__":
     serve()
+    os._exit(0)  # The client waits for this exit, and Python's teardown of torch would take seconds.
