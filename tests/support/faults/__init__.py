@@ -7,4 +7,5 @@ losses.py      losses and gradients that are NaN
 speed.py       slow devices, and ranks that keep others waiting
 peers.py       ranks that hang, fall silent, or send false messages
 startup.py     faults of the processes that torchrun, SLURM or `decent join` starts
+study.py       a worker that a study loses
 """
