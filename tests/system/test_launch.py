@@ -1,10 +1,12 @@
 """`decent launch` ends like a single process: with its workers' exit code, and without a report of its own."""
 
 import os
+import runpy
 import signal
 import subprocess
 import sys
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -17,16 +19,30 @@ from tests.support.ports import listening_addresses
 LAUNCH = [sys.executable, str(ROOT / "scripts/launch.py"), "--nproc_per_node=2"]
 
 
-def run_workers(directory, on_rank_1=None, *, send=None, options=()):
-    """Return the exit code as a shell reports it, and the lines of stderr."""
+def write_worker(directory, on_rank_1):
     (directory / "worker.py").write_text(inject(imitate_training, on_rank_1).as_code(directory))
-    command = [*LAUNCH, *options, "worker.py"]
-    with subprocess.Popen(command, cwd=directory, stderr=subprocess.PIPE, text=True) as process:
-        if send:
-            wait_until((directory / "ready1").exists)
-            process.send_signal(send)
+
+
+def run_workers(directory, on_rank_1=None, *, send):
+    """Send a signal to the launcher, and return its exit code as a shell reports it, and the lines of stderr."""
+    write_worker(directory, on_rank_1)
+    with subprocess.Popen([*LAUNCH, "worker.py"], cwd=directory, stderr=subprocess.PIPE, text=True) as process:
+        wait_until((directory / "ready1").exists)
+        process.send_signal(send)
         _, stderr = process.communicate(timeout=90)
     return (process.returncode if process.returncode >= 0 else 128 - process.returncode), stderr.splitlines()
+
+
+def launch_in_this_process(on_rank_1, options):
+    write_worker(Path.cwd(), on_rank_1)
+    sys.argv = [*LAUNCH[1:], *options, "worker.py"]
+    runpy.run_path(sys.argv[0], run_name="__main__")
+
+
+def run_failing_workers(launcher, on_rank_1, *options):
+    """Return the exit code and the lines of stderr of a forked `decent launch`, which need not import torch again."""
+    run = launcher.run_instead(inject(launch_in_this_process, on_rank_1, options))
+    return run.codes[0], run.stderr[0].splitlines()
 
 
 @pytest.mark.parametrize(("number", "expected"), [(signal.SIGINT, 130), (signal.SIGTERM, 143), (signal.SIGUSR1, 0)])
@@ -38,20 +54,20 @@ def test_failure_to_save_is_not_reported_as_a_clean_stop(tmp_path):
     assert run_workers(tmp_path, fail_to_save_on_ctrl_c, send=signal.SIGINT) == (1, [])
 
 
-def test_traceback_of_a_users_script_is_the_last_output(tmp_path):
-    exit_code, lines = run_workers(tmp_path, raise_key_error)
+def test_traceback_of_a_users_script_is_the_last_output(launcher):
+    exit_code, lines = run_failing_workers(launcher, raise_key_error)
     assert (exit_code, lines[-1]) == (1, "KeyError: 'mine'")
     assert sum(line.startswith("Traceback") for line in lines) == 1
 
 
-def test_killed_worker_is_named(tmp_path):
-    exit_code, [line] = run_workers(tmp_path, partial(signal.raise_signal, signal.SIGKILL))
+def test_killed_worker_is_named(launcher):
+    exit_code, [line] = run_failing_workers(launcher, partial(signal.raise_signal, signal.SIGKILL))
     assert exit_code == 137
     assert "rank 1 " in line
 
 
-def test_redirected_error_is_pointed_to(tmp_path):
-    exit_code, [line] = run_workers(tmp_path, partial(sys.exit, 3), options=["--redirects=3", "--log-dir=logs"])
+def test_redirected_error_is_pointed_to(launcher):
+    exit_code, [line] = run_failing_workers(launcher, partial(sys.exit, 3), "--redirects=3", "--log-dir=logs")
     assert exit_code == 3
     assert "logs/" in line
 
