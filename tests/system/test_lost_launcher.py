@@ -4,11 +4,13 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
 import pytest
 
+from decent.ranks.connecting.launcher_watch import CHECK_INTERVAL_S
 from scripts.lab.network import build_lab
 from tests.support.checkpoints import run_in, steps_saved
 from tests.support.launcher import ROOT, wait_until
@@ -18,9 +20,9 @@ pytestmark = [pytest.mark.linux, pytest.mark.timeout(300)]
 ENDLESS = ("train.n_steps=1000000", "log.eval_interval=1000000", "log.interval=10")
 TORCHRUN = [sys.executable, "-m", "torch.distributed.run", "--standalone"]
 WRAPPER = ["--no-python", "bash", "-c", '"$@"; exit', "wrapper", sys.executable]  # It stays between the two.
-LAUNCHERS = {
-    "launch": [sys.executable, str(ROOT / "scripts/launch.py"), "--nproc_per_node=2"],
-    "torchrun with a wrapper": [*TORCHRUN, "--nproc_per_node=2", *WRAPPER],
+LAUNCHERS = {  # The command, and its number of workers.
+    "launch": ([sys.executable, str(ROOT / "scripts/launch.py"), "--nproc_per_node=2"], 2),
+    "torchrun with a wrapper": ([*TORCHRUN, *WRAPPER], 1),
 }
 
 # Neither of these is a launcher. A job script may set torchrun's variable by hand, and may have imported torch.
@@ -60,21 +62,34 @@ def read_log(directory):
     return path.read_text() if path.exists() else ""
 
 
-def has_trained_or_stopped(directory):
-    log = read_log(directory)
-    return log.count("Trained to step") > 50 or "has died" in log
+def wait_for_progress_or_stop(directory, *, n_lines):
+    """Wait until the log has this many more progress lines, or says that the launcher has died."""
+    n_expected = read_log(directory).count("Trained to step") + n_lines
+
+    def has_trained_or_stopped():
+        log = read_log(directory)
+        return log.count("Trained to step") >= n_expected or "has died" in log
+
+    wait_until(has_trained_or_stopped, 120)
 
 
-@pytest.mark.parametrize("name", LAUNCHERS)
-def test_workers_of_a_killed_launcher_say_so_and_leave_a_checkpoint(launcher, tmp_path, name):
-    with start_endless_run(launcher, tmp_path, LAUNCHERS[name]) as process:
+def wait_for_check_of_launcher(directory):
+    """Wait until a worker has looked for its launcher again, and has had enough steps to act on the result."""
+    wait_for_progress_or_stop(directory, n_lines=1)
+    time.sleep(2 * CHECK_INTERVAL_S)
+    wait_for_progress_or_stop(directory, n_lines=5)
+
+
+@pytest.mark.parametrize(("command", "n_workers"), LAUNCHERS.values(), ids=LAUNCHERS)
+def test_workers_of_a_killed_launcher_say_so_and_leave_a_checkpoint(launcher, tmp_path, command, n_workers):
+    with start_endless_run(launcher, tmp_path, command) as process:
         wait_until(lambda: "Trained to step" in read_log(tmp_path), 120)
         process.kill()
         wait_until(lambda: not find_processes(tmp_path))
 
     assert "launcher" in next(line for line in read_log(tmp_path).splitlines() if "has died" in line)
     step = steps_saved(tmp_path)[-1]
-    resumed = run_in(tmp_path, launcher, f"train.n_steps={step + 2}", n=2, code=0)
+    resumed = run_in(tmp_path, launcher, f"train.n_steps={step + 2}", n=n_workers, code=0)
     assert f"step-{step:09d}" in resumed.stderr[0]
 
 
@@ -93,7 +108,7 @@ def test_worker_whose_launcher_dies_before_it_has_imported_torch_stops_too(launc
 @pytest.mark.lab
 def test_run_goes_on_if_proc_shows_another_pid_namespace(launcher, tmp_path):
     with start_endless_run(launcher, tmp_path, ["unshare", "--pid", "--fork", "--kill-child", *TORCHRUN]):
-        wait_until(lambda: has_trained_or_stopped(tmp_path), 120)
+        wait_for_check_of_launcher(tmp_path)
     assert "has died" not in read_log(tmp_path)
 
 
@@ -103,16 +118,17 @@ def test_detached_run_with_a_run_id_set_by_hand_goes_on(launcher, tmp_path):
 
     with build_lab(["unlimited"]) as lab:
         with start_endless_run(launcher, tmp_path, lab.command(*detach, node="node0", cwd=tmp_path)):
-            wait_until(lambda: has_trained_or_stopped(tmp_path), 120)
+            wait_for_check_of_launcher(tmp_path)
     assert "has died" not in read_log(tmp_path)
 
 
-@pytest.mark.parametrize("name", PARENTS)
+@pytest.mark.parametrize("name", [pytest.param("shell", marks=pytest.mark.slow), "script that sets the run id"])
 def test_plain_python_trains_on_after_its_parent_has_exited(launcher, tmp_path, name):
     with start_endless_run(launcher, tmp_path, PARENTS[name]) as process:
         wait_until(lambda: "Trained to step" in read_log(tmp_path), 120)
         process.kill()
+        process.wait()
+        wait_for_check_of_launcher(tmp_path)
 
-        n_lines = read_log(tmp_path).count("Trained to step")
-        wait_until(lambda: read_log(tmp_path).count("Trained to step") > n_lines + 50)
+    assert "has died" not in read_log(tmp_path)
     assert "Stopping" not in read_log(tmp_path)
