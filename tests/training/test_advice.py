@@ -23,6 +23,7 @@ from tests.unit.data.commands import run_main as prepare
 pytestmark = pytest.mark.extended
 
 LONG = ("train.n_steps=40", "log.eval_interval=2")
+SHORT = "train.n_steps=4"  # for a new run of which only the start matters
 SEEN = "WARNING] The model may have seen the validation text"
 
 
@@ -48,8 +49,9 @@ class Command:
     def repeat(self, *overrides, **options):
         return Command(self._launcher, self._log_dir, *self._overrides, *overrides, **options)
 
-    def follow(self, purpose):
-        return self.repeat(*shlex.split(self.line(purpose).partition("run the same command with ")[2]))
+    def follow(self, purpose, *overrides):
+        advised = shlex.split(self.line(purpose).partition("run the same command with ")[2])
+        return self.repeat(*overrides, *advised)
 
     def sample(self, capsys):
         """Follow the advice on generating text. Return the model that it names."""
@@ -153,7 +155,7 @@ def test_lower_rate_after_overfitting_trains_a_new_run(train, overfitting):
     assert first.count("WARNING] The validation loss has risen")
     best = first.best["val_loss"]
 
-    second = first.follow("To try a lower learning rate")
+    second = first.follow("To try a lower learning rate", SHORT)
     assert second.steps[0] == 2
     assert "lr = 0.0033" in (second.dir / "config.toml").read_text()
     assert first.best["val_loss"] == best
@@ -197,7 +199,7 @@ def test_repeated_command_says_that_it_trains_nothing_and_a_new_run_does(train, 
     assert idle.count("WARNING] Nothing was trained")
     assert not idle.count("lower learning rate")
 
-    new = idle.follow("To train with these settings")
+    new = idle.follow("To train with these settings", SHORT)
     assert new.steps[:2] == [2, 4]
     assert "lr = 0.002" in (new.dir / "config.toml").read_text()
 
@@ -212,7 +214,7 @@ def test_more_text_trains_a_new_run_that_has_not_seen_its_validation_text(train,
     split_anew(corpus)
 
     for run in (first, second):
-        new = run.follow("To train on more text")
+        new = run.follow("To train on more text", SHORT)
         assert new.steps[0] == 2  # It has no model to evaluate at step 0.
         assert not new.count(SEEN)
 
