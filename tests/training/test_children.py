@@ -109,7 +109,9 @@ def test_signal_to_every_process_ends_the_run_and_its_last_checkpoint_resumes(la
     assert f"step-{step:09d}: step {step}" in resumed.stderr[0]
 
 
-@pytest.mark.parametrize("row", EDITS_WITH_CHILDREN)
+@pytest.mark.parametrize(
+    "row", [pytest.param(row, marks=pytest.mark.slow if row == PERSISTENT else ()) for row in EDITS_WITH_CHILDREN]
+)
 def test_children_end_when_their_worker_is_killed(launcher, row):
     with paused_run(launcher, row) as (worker, _):
         worker.kill()

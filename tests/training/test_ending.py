@@ -76,7 +76,7 @@ def test_loss_that_has_risen_and_an_untrained_best_model_get_a_warning(launcher,
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("n", [1, 2])
+@pytest.mark.parametrize("n", [pytest.param(1, marks=pytest.mark.slow), 2])
 def test_early_stopping_holds_across_a_resume_until_it_is_turned_off(launcher, overfitting, tmp_path, n):
     whole = timeless(launcher.compare_with(overfitting, *LONG, n=n))
     losses = [metrics["val_loss"] for metrics in whole]
