@@ -32,7 +32,7 @@ class Fork(NamedTuple):
     scored_part: str = ""  # the entry of `stateful` whose weights an evaluation scores
     warning: str = ""  # of `evaluate`
     tolerance: float = 1e-5
-    is_quick: bool = False  # CI runs these rows.
+    is_quick: bool = False  # CI trains and resumes these rows, and takes some of them through each other column.
 
 
 def in_model(old, new):
