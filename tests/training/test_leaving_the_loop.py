@@ -18,8 +18,16 @@ from tests.support.user_edits import after_backward, before_step, edit_program, 
 
 pytestmark = pytest.mark.extended
 
-BACKENDS = pytest.mark.parametrize("backend", ["train.backend=pytorchddp", "train.backend=decentdp"])
+DDP = "train.backend=pytorchddp"
+GOSSIP = "train.backend=decentdp"
 at_top = insert_before("            if loop.checkpoint_is_due:")
+
+
+def on_both_backends(name, *values, quick=(DDP, GOSSIP)):
+    """Yield a test's case for each backend. It is slow unless that backend is among the `quick` ones."""
+    for backend in (DDP, GOSSIP):
+        marks = () if backend in quick else pytest.mark.slow
+        yield pytest.param(backend, *values, id=f"{name}-{backend}", marks=marks)
 
 
 def stop_at(step):
@@ -37,8 +45,10 @@ def forbid_repeating_the_trial():
     outcome.end_interrupted_trial = Mock(side_effect=AssertionError("a sweep would repeat this trial"))
 
 
-@BACKENDS
-@pytest.mark.parametrize("eval_interval", [100, 1])
+@pytest.mark.parametrize(
+    ("backend", "eval_interval"),
+    [*on_both_backends("100", 100, quick=[DDP]), *on_both_backends("1", 1, quick=[GOSSIP])],
+)
 def test_one_rank_stops_all_and_the_same_command_continues(launcher, tmp_path, backend, eval_interval):
     options = edit_program(tmp_path / "fork", stop_at(2))
     keys = (backend, f"log.eval_interval={eval_interval}")
@@ -60,11 +70,20 @@ def test_stop_in_the_last_steps_lets_the_run_finish(launcher, tmp_path):
     assert "The run has finished" in run.stderr[0]
 
 
-@pytest.mark.parametrize(("number", "code"), [(signal.SIGTERM, 143), (signal.SIGUSR1, 0)])
+BREAK_AT_9 = before_step("if loop.step == 9: break")
+EXIT_AT_9 = before_step("if loop.step == 9: sys.exit()")
+
+
 @pytest.mark.parametrize(
-    "leaving",
-    [stop_at(2), before_step("if loop.step == 9: break"), before_step("if loop.step == 9: sys.exit()")],
-    ids=["stop", "break", "exit"],
+    ("leaving", "number", "code"),
+    [
+        pytest.param(stop_at(2), signal.SIGTERM, 143, id="stop-SIGTERM"),
+        pytest.param(BREAK_AT_9, signal.SIGTERM, 143, id="break-SIGTERM"),
+        pytest.param(EXIT_AT_9, signal.SIGTERM, 143, id="exit-SIGTERM"),
+        pytest.param(stop_at(2), signal.SIGUSR1, 0, id="stop-SIGUSR1"),
+        pytest.param(BREAK_AT_9, signal.SIGUSR1, 0, id="break-SIGUSR1", marks=pytest.mark.slow),
+        pytest.param(EXIT_AT_9, signal.SIGUSR1, 0, id="exit-SIGUSR1", marks=pytest.mark.slow),
+    ],
 )
 def test_signal_in_the_same_steps_keeps_its_effect(launcher, tmp_path, leaving, number, code):
     """It arrives too late for the ranks to agree on it during the steps."""
@@ -86,18 +105,19 @@ def test_no_machine_restarts_its_workers_under_join(launcher, tmp_path, leaving)
         assert Attempt(Notes(tmp_path / machine / "notes")).outcome.ending is Ending.FINISHED
 
 
-@BACKENDS
+LATE_BREAK = before_step("if loop.step == 7: __import__('time').sleep(world.rank); world.barrier(); break")
+
+
 @pytest.mark.parametrize(
-    ("leaving", "saved"),
+    ("backend", "leaving", "saved"),
     [
-        (before_step("if loop.step == 7: break"), ["5", "7"]),
-        (at_top("if loop.step == 5: return 0"), ["5"]),
-        (before_step("if loop.step == 7: return loop.finish()"), ["5", "7"]),
-        (before_step("if loop.step == 7: __import__('time').sleep(world.rank); world.barrier(); break"), ["5", "7"]),
-        (before_step("if loop.step == 7: sys.exit()"), ["5", "7"]),
-        (at_top("if loop.step == 5: sys.exit(0)"), ["5"]),
+        *on_both_backends("break", before_step("if loop.step == 7: break"), ["5", "7"], quick=[DDP]),
+        *on_both_backends("return before the save", at_top("if loop.step == 5: return 0"), ["5"], quick=[DDP]),
+        *on_both_backends("finish", before_step("if loop.step == 7: return loop.finish()"), ["5", "7"], quick=[GOSSIP]),
+        *on_both_backends("one rank is late", LATE_BREAK, ["5", "7"], quick=[GOSSIP]),
+        *on_both_backends("exit", before_step("if loop.step == 7: sys.exit()"), ["5", "7"], quick=[DDP]),
+        *on_both_backends("exit before the save", at_top("if loop.step == 5: sys.exit(0)"), ["5"], quick=[GOSSIP]),
     ],
-    ids=["break", "return before the save", "finish", "one rank is late", "exit", "exit before the save"],
 )
 def test_leaving_between_two_steps_saves_the_last(launcher, tmp_path, backend, leaving, saved):
     place = tmp_path / "log"
@@ -129,7 +149,7 @@ def test_leaving_fails_if_the_step_cannot_be_saved(launcher, tmp_path, leave):
     assert "The last step was not saved" in run.stderr[0]
 
 
-@BACKENDS
+@pytest.mark.parametrize("backend", [DDP, GOSSIP])
 def test_leaving_inside_a_step_saves_nothing_and_names_the_newest_step(launcher, tmp_path, backend):
     place = tmp_path / "log"
     options = edit_program(tmp_path / "fork", after_backward("if loop.step == 7: break"))
@@ -138,17 +158,21 @@ def test_leaving_inside_a_step_saves_nothing_and_names_the_newest_step(launcher,
     assert "the newest saved step is 5" in run.stderr[0]
 
 
-@BACKENDS
+def leave_alone(statement):
+    return before_step(f"if world.rank == 0 and loop.step == 7: {statement}")
+
+
 @pytest.mark.parametrize(
-    "edits",
+    ("backend", "edits"),
     [
-        [before_step("if world.rank == 0 and loop.step == 7: break")],
-        [before_step("if world.rank == 0 and loop.step == 7: sys.exit()")],
-        [before_step("if world.rank == 0 and loop.step == 7: return loop.finish()")],
-        [at_top("if world.rank == 0 and loop.step == 10: break")],
-        [before_step("if world.rank == 0 and loop.step == 7: break"), before_step("world.barrier()")],
+        *on_both_backends("the other trains", [leave_alone("break")]),
+        *on_both_backends("exit", [leave_alone("sys.exit()")], quick=[GOSSIP]),
+        *on_both_backends("finish", [leave_alone("return loop.finish()")], quick=[DDP]),
+        *on_both_backends("the other saves", [at_top("if world.rank == 0 and loop.step == 10: break")]),
+        *on_both_backends(
+            "the other is in its own collective", [leave_alone("break"), before_step("world.barrier()")], quick=[GOSSIP]
+        ),
     ],
-    ids=["the other trains", "exit", "finish", "the other saves", "the other is in its own collective"],
 )
 def test_rank_that_leaves_alone_saves_no_whole_checkpoint_and_nobody_waits(launcher, tmp_path, backend, edits):
     """The launcher kills a rank that waits for train.timeout_s, which is ten minutes."""
@@ -174,8 +198,10 @@ def test_exit_inside_an_evaluation_saves_no_model_that_it_may_have_changed(launc
     assert "inside the evaluation after step 7, so the newest saved step is 5" in run.stderr[0]
 
 
-@BACKENDS
-@pytest.mark.parametrize("leave", ["break", "sys.exit()"])
+@pytest.mark.parametrize(
+    ("backend", "leave"),
+    [*on_both_backends("break", "break", quick=[DDP]), *on_both_backends("exit", "sys.exit()", quick=[GOSSIP])],
+)
 def test_worker_that_dies_while_the_others_leave_is_lost_like_any_other(launcher, tmp_path, backend, leave):
     wait_for_the_others = "while len(job.liveness.noticeboard.read().latest) < 2: __import__('time').sleep(0.01)"
     edits = [
