@@ -1,6 +1,7 @@
 """Disks that are too small for a run's checkpoints: the warning before training, and which checkpoints give way."""
 
 import errno
+import functools
 import re
 import shutil
 import sys
@@ -94,16 +95,22 @@ def report_no_free_space():
         return SimpleNamespace(total=1, free=0)
 
 
+@functools.cache
+def write_one_checkpoint(launcher, train_keys):
+    """Return a run of four workers on a disk that seems full, and the size of its checkpoint in MB."""
+    keys = (f"train.{key}" for key in train_keys.split())
+    run = launcher.run(*keys, "model.n_embd=128", "train.n_steps=4", n=4, first=inject(report_no_free_space), code=0)
+    return run, sum(path.stat().st_size for path in run.dir.glob("checkpoint/*/*")) / 1e6
+
+
 @pytest.mark.parametrize("method", METHODS)
 def test_warning_before_training_knows_the_size_of_a_checkpoint(launcher, method):
-    keys = (f"train.{option}" for option in METHODS[method].split())
-    run = launcher.run(*keys, "model.n_embd=128", "train.n_steps=4", n=4, first=inject(report_no_free_space), code=0)
+    run, written_mb = write_one_checkpoint(launcher, METHODS[method])
 
     [warning] = [line for line in run.log if "The disk of" in line]
     assert run.log.index(warning) < min(i for i, line in enumerate(run.log) if "Val loss" in line)
 
     estimate_mb = float(re.findall(r"of about ([\d.]+) MB", warning)[0])
-    written_mb = sum(path.stat().st_size for path in run.dir.glob("checkpoint/*/*")) / 1e6
     assert estimate_mb == pytest.approx(written_mb, rel=0.1)
 
 
@@ -118,8 +125,7 @@ def test_warning_before_training_knows_the_size_of_a_checkpoint(launcher, method
     ],
 )
 def test_predict_knows_the_size_of_a_checkpoint(launcher, method):
-    run = launcher.run(*(f"train.{key}" for key in method.split()), "model.n_embd=128", "train.n_steps=4", n=4, code=0)
-    written_mb = sum(path.stat().st_size for path in run.dir.glob("checkpoint/*/*")) / 1e6
+    run, written_mb = write_one_checkpoint(launcher, method)
 
     cfg = load_config(run.dir / "config.toml", [])
     predicted_mb = checkpoint_bytes(cfg, configured_method(cfg, 1, 4), Cluster(1, 4)) / 1e6
