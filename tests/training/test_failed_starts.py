@@ -222,8 +222,16 @@ def list_delays(run, rank):
 
 
 @pytest.mark.extended
-@pytest.mark.parametrize("launched_by", LAUNCHERS)
-@pytest.mark.parametrize("scenario", SCENARIOS)
+@pytest.mark.parametrize(
+    ("scenario", "launched_by"),
+    [
+        ("unreachable", "torchrun"),
+        ("driver", "bare"),
+        # The first two tests of this file make the decisive delay in these.
+        pytest.param("unreachable", "bare", marks=pytest.mark.slow),
+        pytest.param("driver", "torchrun", marks=pytest.mark.slow),
+    ],
+)
 def test_every_rank_has_the_cause_after_a_delay_at_any_operation(verbose_launcher, scenario, launched_by):
     recorded = fail_to_start(verbose_launcher, scenario, "bare", RECORDING)  # Here, no rank is ended early.
 
