@@ -7,16 +7,15 @@ import shutil
 import pytest
 
 from decent.ranks.launch import LOCAL_RUN_ID
-from decent.run.checkpoint import manager
+from decent.run.checkpoint import storage
 from tests.support.checkpoints import SAVING, assert_equal, rewind, run_in, saved_states
-from tests.support.injection import NOTHING, inject, replacing
 from tests.support.samples import FILES, write_sample_corpus
 
 pytestmark = pytest.mark.extended
 
 AER = "alternating-exp-ring"
 DEFAULT = ("train.topology=None", "train.global_batch_size=12", *SAVING)
-INT8 = ("train.comm_dtype=int8", "train.fragments=2")
+INT8 = ("train.comm_dtype=int8", "train.fragments=2", "log.eval_interval=12")
 THREE_NODES = {"n": 6, "nodes": 3}
 ELASTIC = {"TORCHELASTIC_MAX_RESTARTS": "9", "TORCHELASTIC_RUN_ID": LOCAL_RUN_ID}
 
@@ -26,51 +25,61 @@ def topology_of(run):
     return name
 
 
-def save_like_version_0_12():
-    @replacing(manager, "describe_run")
-    def describe_run(original, *args):
-        return {key: value for key, value in original(*args).items() if key != "topology"}
+def uninterrupted_run(launcher, name):
+    """Return the shared run with a topology. It gets alternating-exp-ring by default."""
+    keys = [] if name == AER else [f"train.topology={name}"]
+    return launcher.compare_with(*DEFAULT, *INT8, *keys, **THREE_NODES)
+
+
+def test_new_run_alternates_if_its_nodes_have_several_equal_replicas(launcher):
+    assert topology_of(uninterrupted_run(launcher, AER)) == AER
 
 
 @pytest.mark.parametrize(
-    ("keys", "name"),
-    [
-        ("", AER),
-        ("train.shares=[1,1,2]", "ring"),
-        ("train.shares=auto", "ring"),
-        ("train.island_size=node", "exp"),
-    ],
+    ("key", "name"),
+    [("train.shares=[1,1,2]", "ring"), ("train.shares=auto", "ring"), ("train.island_size=node", "exp")],
 )
-def test_new_run_alternates_if_its_nodes_have_several_equal_replicas(launcher, keys, name):
-    run = launcher.run(*DEFAULT, "train.n_steps=3", *keys.split(), **THREE_NODES, code=0)
+def test_new_run_with_unequal_replicas_or_one_per_node_does_not_alternate(launcher, key, name):
+    run = launcher.run(*DEFAULT, "train.n_steps=3", key, **THREE_NODES, code=0)
     assert topology_of(run) == name
 
 
-@pytest.mark.parametrize("name", [None, AER])
+@pytest.mark.parametrize("name", [pytest.param(None, marks=pytest.mark.slow), AER])
 def test_elastic_run_uses_exp(launcher, name):
     run = launcher.run(*DEFAULT, "train.n_steps=3", f"train.topology={name}", **THREE_NODES, env=ELASTIC, code=0)
     assert topology_of(run) == "exp"
 
 
-@pytest.mark.parametrize("name", ["exp", AER])
-@pytest.mark.parametrize("source", ["the run directory of version 0.12", "a checkpoint without its run directory"])
-def test_resume_keeps_the_topology_and_is_bitwise_identical(launcher, tmp_path, name, source):
-    is_old = "0.12" in source
-    first = inject(save_like_version_0_12) if is_old else NOTHING
-    uninterrupted = launcher.run(*DEFAULT, *INT8, f"train.topology={name}", **THREE_NODES, first=first, code=0)
-
-    log_dir = tmp_path / "log"
-    keys = []
-    if is_old:
-        rewind(uninterrupted, log_dir, to_step=5)
-    else:
-        copy = shutil.copytree(uninterrupted.dir / "checkpoint/step-000000005", tmp_path / "kept/step-000000005")
-        keys = [f"checkpoint={copy}"]
-    resumed = run_in(log_dir, launcher, *DEFAULT, *INT8, *keys, **THREE_NODES, code=0)
-
+def assert_same_topology_and_models(resumed, uninterrupted, name):
     assert topology_of(resumed) == name
     for state, expected in zip(saved_states(resumed), saved_states(uninterrupted), strict=True):
         assert_equal(state["model"], expected["model"])
+
+
+def remove_topology_from_index(checkpoint):
+    """Version 0.12 did not record it there."""
+    index = json.loads((checkpoint / "index.json").read_text())
+    del index["about"]["topology"]
+    storage.write_index(checkpoint, index["step"], index["about"], index["workers"], here=())
+
+
+@pytest.mark.parametrize("name", ["exp", AER])
+def test_run_directory_of_version_0_12_keeps_its_topology_and_resumes_bitwise(launcher, tmp_path, name):
+    uninterrupted = uninterrupted_run(launcher, name)
+    rewind(uninterrupted, tmp_path, to_step=5)
+    remove_topology_from_index(tmp_path / "run/checkpoint/step-000000005")
+
+    resumed = run_in(tmp_path, launcher, *DEFAULT, *INT8, **THREE_NODES, code=0)
+    assert_same_topology_and_models(resumed, uninterrupted, name)
+
+
+@pytest.mark.parametrize("name", [pytest.param("exp", marks=pytest.mark.slow), AER])
+def test_checkpoint_without_its_run_directory_keeps_its_topology_and_resumes_bitwise(launcher, tmp_path, name):
+    uninterrupted = uninterrupted_run(launcher, name)
+    copy = shutil.copytree(uninterrupted.dir / "checkpoint/step-000000005", tmp_path / "kept/step-000000005")
+
+    resumed = launcher.run(*DEFAULT, *INT8, f"checkpoint={copy}", **THREE_NODES, code=0)
+    assert_same_topology_and_models(resumed, uninterrupted, name)
 
 
 def test_stored_checkpoint_alone_resumes_with_its_topology_to_its_loss(launcher, tmp_path):
