@@ -1,5 +1,6 @@
 """CONTRIBUTING.md's recipes, followed in a copy of the checkout. Each changes the result, and a resume does not."""
 
+import functools
 import re
 
 import pytest
@@ -11,7 +12,7 @@ from tests.support.recipes import CODEC_NAMES, copy_with_all_additions
 
 pytestmark = pytest.mark.extended
 
-N_WORKERS = 4
+N_WORKERS = 4  # for topologies. Two suffice for the other additions.
 
 
 class Checkout:
@@ -20,9 +21,10 @@ class Checkout:
     def __init__(self, root, launcher):
         self.root = root
         self.launcher = launcher
+        self.compare_with = functools.cache(self.train)  # Tests share these runs, so they must not modify them.
 
-    def train(self, *overrides, script="train.py", place=None, code=0):
-        options = {"n": N_WORKERS, "train_py": self.root / script, "code": code}
+    def train(self, *overrides, n=N_WORKERS, script="train.py", place=None, code=0):
+        options = {"n": n, "train_py": self.root / script, "code": code}
         return run_in(place or self.launcher.place(), self.launcher, *SAVING, *overrides, **options)
 
 
@@ -38,35 +40,36 @@ def checkout(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def plain(checkout):
-    return checkout.train()
+    return checkout.compare_with(n=N_WORKERS)
 
 
 @pytest.mark.parametrize(
-    ("script", "overrides"),
+    ("overrides", "options"),
     [
-        pytest.param("train.py", ["train.comm_dtype=grid"], id="codec"),
-        pytest.param("train.py", ["train.comm_dtype=sparse"], id="sparse codec"),
-        pytest.param("train.py", ["train.topology=star"], id="topology"),
-        pytest.param("train.py", ["train.topology=static-ring"], id="mixing matrix"),
-        pytest.param("train.py", ["train.optim.name=signum", "train.optim.accum_steps=None"], id="optimizer"),
-        pytest.param("lazy.py", [], id="mixing rule"),
-        pytest.param("train.py", ["train.backend=local_sgd"], id="backend"),
+        pytest.param(["train.comm_dtype=grid"], {"n": 2}, id="codec"),
+        pytest.param(["train.comm_dtype=sparse"], {"n": 2}, id="sparse codec"),
+        pytest.param(["train.topology=star"], {"n": N_WORKERS}, id="topology"),
+        pytest.param(["train.topology=static-ring"], {"n": N_WORKERS}, id="mixing matrix"),
+        pytest.param(["train.optim.name=signum", "train.optim.accum_steps=None"], {"n": 2}, id="optimizer"),
+        pytest.param([], {"n": 2, "script": "lazy.py"}, id="mixing rule"),
+        pytest.param(["train.backend=local_sgd"], {"n": 2}, id="backend"),
     ],
 )
-def test_addition_changes_the_result_and_a_resume_does_not(checkout, plain, tmp_path, script, overrides):
-    whole = checkout.train(*overrides, script=script)
-    assert whole.losses[-1] != plain.losses[-1]
+def test_addition_changes_the_result_and_a_resume_does_not(checkout, tmp_path, overrides, options):
+    whole = checkout.compare_with(*overrides, **options)
+    assert whole.losses[-1] != checkout.compare_with(n=options["n"]).losses[-1]
     assert whole.losses[-1] < whole.losses[0]
 
-    resumed = checkout.train(*overrides, script=script, place=rewind(whole, tmp_path, to_step=5))
+    resumed = checkout.train(*overrides, **options, place=rewind(whole, tmp_path, to_step=5))
     assert "Resumed from" in resumed.stderr[0]
     assert timeless(resumed) == timeless(whole)
     for found, expected in zip(saved_states(resumed), saved_states(whole), strict=True):
         assert_equal(dict(found["model"]), dict(expected["model"]))
 
 
-def test_codec_is_used_whatever_its_name(checkout, plain):
-    runs = [checkout.train(f"train.comm_dtype={name}") for name in CODEC_NAMES]
+def test_codec_is_used_whatever_its_name(checkout):
+    plain = checkout.compare_with(n=2)
+    runs = [checkout.compare_with(f"train.comm_dtype={name}", n=2) for name in CODEC_NAMES]
     for run in runs:
         assert run.losses == runs[0].losses
         assert run.metrics[-1]["sent_bytes_per_step"] == plain.metrics[-1]["sent_bytes_per_step"] / 2
@@ -93,15 +96,14 @@ def test_graph_that_never_averages_trains_only_with_a_mixing_rule(checkout):
 
 
 def test_codec_without_a_case_in_the_factory_is_refused(checkout):
-    run = checkout.train("train.comm_dtype=forgotten", code=2)
+    run = checkout.train("train.comm_dtype=forgotten", n=2, code=2)
     assert re.search(r"ERROR.*forgotten.*factory\.py", run.stderr[0])
     assert "Traceback" not in "".join(run.stderr)
 
 
 def test_traffic_of_a_backend_is_counted_or_unknown(checkout, plain):
-    counted, uncounted = (
-        checkout.train(f"train.backend={name}", "log.interval=5") for name in ("local_sgd", "uncounted")
-    )
+    counted = checkout.train("train.backend=local_sgd", "log.interval=5", "train.n_steps=5")
+    uncounted = checkout.train("train.backend=uncounted", "log.interval=5", n=2)
 
     # The first five steps have one all-reduce. Gossip sends the model once in a step.
     model_bytes = plain.metrics[-1]["sent_bytes_per_step"]
