@@ -24,6 +24,7 @@ def forget_node_size():
 
 WITHOUT_NODE_SIZE = inject(forget_node_size)
 AS_EARLIER_VERSIONS = inject(set_variables, LOCAL_WORLD_SIZE="1")
+FIVE_STEPS = "train.n_steps=5"
 
 
 @pytest.mark.parametrize(
@@ -40,8 +41,8 @@ def test_workers_of_torchrun_in_several_pods_do_not_warn(launcher):
 
 @pytest.mark.parametrize("key", ["train.island_size=node", "train.topology=None"])
 def test_nodes_are_counted_from_the_local_ranks(launcher, key):
-    counted = launcher.run(key, n=4, nodes=2, first=WITHOUT_NODE_SIZE)
-    assert timeless(counted) == timeless(launcher.run(key, n=4, nodes=2))
+    counted = launcher.run(key, FIVE_STEPS, n=4, nodes=2, first=WITHOUT_NODE_SIZE)
+    assert timeless(counted) == timeless(launcher.compare_with(key, FIVE_STEPS, n=4, nodes=2))
     assert "4 workers on 2 nodes" in counted.stderr[0]
 
 
@@ -57,8 +58,8 @@ MPICH = ["PMI_RANK", "PMI_SIZE", "MPI_LOCALRANKID", "MPI_LOCALNRANKS"]
 
 @pytest.mark.parametrize("names", [OPEN_MPI, MPICH], ids=["Open MPI", "MPICH"])
 def test_processes_of_mpiexec_train_as_torchruns_workers_do(launcher, names):
-    run = launcher.run("train.topology=None", n=4, nodes=2, first=inject(rename_variables, *names))
-    assert timeless(run) == timeless(launcher.compare_with("train.topology=None", n=4, nodes=2))
+    run = launcher.run("train.topology=None", FIVE_STEPS, n=4, nodes=2, first=inject(rename_variables, *names))
+    assert timeless(run) == timeless(launcher.compare_with("train.topology=None", FIVE_STEPS, n=4, nodes=2))
     assert "4 workers on 2 nodes" in run.stderr[0]
 
 
