@@ -22,7 +22,7 @@ printf "CgroupPlugin=cgroup/v1\nCgroupMountpoint=$PWD/cgroup\n" >cgroup.conf
 
 # JobRequeue=0: only the job's own script requeues it. ReturnToService=2: a crashed node is used again once it is back.
 # All timeouts have their defaults, so a node counts as down after 300 s.
-# MinJobAge=0: a test may ask for a job's state long after its end.
+# MinJobAge: a test may ask for a job's state long after its end. SLURM would replace 0, for no limit, with 2 s.
 # FirstJobId: cgroups are named after jobs, and two clusters on one machine must not share any.
 cat >slurm.conf <<EOF
 ClusterName=lab
@@ -46,7 +46,7 @@ GresTypes=gpu
 SlurmdParameters=config_overrides
 JobRequeue=0
 ReturnToService=2
-MinJobAge=0
+MinJobAge=3600
 PreemptType=preempt/partition_prio
 PreemptMode=REQUEUE
 PartitionName=lab Nodes=ALL Default=YES MaxTime=INFINITE State=UP PriorityTier=1
